@@ -26,8 +26,8 @@ class NoisyClient(NumPyClient):
 
     def fit(self, parameters: NDArrays, config: Config) -> tuple[NDArrays, int, Config]:
         time.sleep(self._seconds)
-        steps = [self._random.standard_normal(one.shape, np.float32) for one in parameters]
-        return [one + step / 100 for one, step in zip(parameters, steps, strict=True)], 1, {}
+        steps = [self._random.standard_normal(array.shape, np.float32) for array in parameters]
+        return [array + step / 100 for array, step in zip(parameters, steps, strict=True)], 1, {}
 
 
 def serve(address: str, clients: int, parameters: int, rounds: int, workers: int) -> None:

@@ -72,10 +72,12 @@ class FedAvgFederation:
         self._config = config
         self._metric = metric
         self._trainers = [
-            make_trainer(config, one, data[one], facts) for one in config.tree.devices
+            make_trainer(config, device, data[device], facts) for device in config.tree.devices
         ]
         holders = config.tree.devices if config.data.is_own else [CLOUD]
-        self._held_out = [prepare_evaluation_samples(config, data[one], facts) for one in holders]
+        self._held_out = [
+            prepare_evaluation_samples(config, data[holder], facts) for holder in holders
+        ]
         model = self._trainers[0].model
         self._initial = ndarrays_to_parameters([model.weights, model.buffers()])
 
@@ -84,7 +86,7 @@ class FedAvgFederation:
         model = self._trainers[0].model
         model.weights[:] = arrays[0]
         model.set_buffers(arrays[1])
-        parts = [compute_metric_sums(task, model, one) for one in self._held_out if one]
+        parts = [compute_metric_sums(task, model, samples) for samples in self._held_out if samples]
         sums = {name: torch.stack([part[name] for part in parts]).sum(0) for name in parts[0]}
         return compute_metrics(task, sums)[self._metric]
 

@@ -85,7 +85,7 @@ def search_settings(
     def score_rate(rounds: int, lr: float) -> tuple[float, float]:
         settings = TunedSettings(rounds, lr)
         curve = tried[settings] = get_curve(settings, first_seed)
-        # Rounds, not bytes: those of a round differ by a few packets from run to run.
+        # Rounds, not bytes: the bytes of a round differ by a few packets from run to run.
         by_round: Curve = [(number, score) for number, (_, score) in enumerate(curve)]
         needed, gap = target.rank_curve(by_round)
         return -needed, -gap
@@ -94,7 +94,7 @@ def search_settings(
     for rounds in space.rounds:
         score = partial(score_rate, rounds)
         lr = max(space.rates, key=score) if space.rates else search_rate(lr, score)
-    for settings in sorted(tried, key=lambda one: target.rank_curve(tried[one])):
+    for settings in sorted(tried, key=lambda candidate: target.rank_curve(tried[candidate])):
         if all(targets[seed].count_bytes(get_curve(settings, seed)) < math.inf for seed in targets):
             return settings
-    return min(tried, key=lambda one: target.compute_gap(tried[one][-1][1]))
+    return min(tried, key=lambda candidate: target.compute_gap(tried[candidate][-1][1]))

@@ -47,7 +47,9 @@ class RealDataSet:
     def from_folder(cls, folder: Path) -> RealDataSet:
         """Read a set's task.json, and ignore its other keys."""
         keys = json.loads((folder / "task.json").read_bytes())
-        return cls(folder, **{one.name: keys[one.name] for one in fields(cls) if one.name in keys})
+        return cls(
+            folder, **{field.name: keys[field.name] for field in fields(cls) if field.name in keys}
+        )
 
     @property
     def predicts_values(self) -> bool:

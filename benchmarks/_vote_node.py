@@ -62,7 +62,9 @@ def main() -> None:
         with hierfl.LinkGrid(address, [f"node-{index}" for index in range(nodes)]) as grid:
             print(grid.open(), flush=True)
             grid.wait_for_children()
-            grid.send_and_receive([Message(RecordDict(), one, "train") for one in grid.names])
+            grid.send_and_receive(
+                [Message(RecordDict(), node_id, "train") for node_id in grid.names]
+            )
     elif way in ("ddp", "powersgd"):
         distributed.init_process_group("gloo", address, rank=rank, world_size=nodes)
         time_steps(way, rank, steps)

@@ -4,8 +4,8 @@
 
 The score and a threshold for 1% of false alarms are fitted to the earlier half of each training
 log. In the later half, one reading at a time is shifted for some rows. A cell has the share of
-shifted rows that raise the alarm, minus that of untouched rows (Youden's J); more is better. The
-autoencoder's part of the score is left out, so nothing is trained.
+shifted rows that raise the alarm, minus the share of untouched rows (Youden's J); more is better.
+The autoencoder's part of the score is left out, so nothing is trained.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ def main() -> None:
     """Print the mean over the sets for each pair of lengths."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folders", type=Path, nargs="+", metavar="FOLDER")
-    sets = [read_logs(RealDataSet.from_folder(one)) for one in parser.parse_args().folders]
+    sets = [read_logs(RealDataSet.from_folder(folder)) for folder in parser.parse_args().folders]
     print_row(["rows of the median", *(f"mean of {rows}" for rows in MEAN_ROWS)])
     print_row(["---"] * (1 + len(MEAN_ROWS)))
     for median_rows in MEDIAN_ROWS:

@@ -2,7 +2,7 @@
 
     python -m benchmarks.bad_edges --seeds 1,2,3
 
-The federation is that of examples/strategy: all devices of two of its five edges negate their
+The federation comes from examples/strategy: all devices of two of its five edges negate their
 gradients. All runs are made in this process.
 """
 

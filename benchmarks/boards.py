@@ -108,9 +108,9 @@ def start_board(
                 subprocess.run([compiler, file.name], cwd=folder, check=True)
                 file.unlink()
         quiet = subprocess.DEVNULL
-        with subprocess.Popen(command, cwd=folder, stdout=quiet, stderr=quiet) as one:
+        with subprocess.Popen(command, cwd=folder, stdout=quiet, stderr=quiet) as board_process:
             try:
-                connected = accept_board(server, one)
+                connected = accept_board(server, board_process)
                 if tls:
                     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
                     context.load_cert_chain(root / "certs/edge.crt", root / "certs/edge.key")
@@ -124,9 +124,9 @@ def start_board(
                     weights = trainer.model.weights
                     weights[:] = np.random.default_rng(0).normal(0, 0.1, weights.size)
                     trainer.begin_round("run", 1, BaseSource.WEIGHTS)
-                    yield one.pid, trainer
+                    yield board_process.pid, trainer
             finally:
-                one.kill()
+                board_process.kill()
                 shutil.rmtree(folder)
 
 
@@ -229,8 +229,10 @@ def measure_accuracy(root: Path) -> None:
                 hierfl.run(keys | {"seed": seed}, out=out, progress=False)
                 last_round = (out / "metrics.jsonl").read_text().splitlines()[-1]
                 accuracies.append(100 * json.loads(last_round)["accuracy"])
-            each = ", ".join(f"{value:.1f}" for value in accuracies)
-            print(f"{algorithm}, {kind}: {np.mean(accuracies):.1f}% ({each})", flush=True)
+            listed_accuracies = ", ".join(f"{value:.1f}" for value in accuracies)
+            print(
+                f"{algorithm}, {kind}: {np.mean(accuracies):.1f}% ({listed_accuracies})", flush=True
+            )
 
 
 def main(what: str, micropython: str = "micropython", cpython: str = sys.executable) -> None:

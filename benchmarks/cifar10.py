@@ -187,7 +187,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     chosen = parser.parse_args(arguments)
     store_pictures(chosen.pictures, chosen.out)
     cells = dict.fromkeys(
-        name_cell(one, split) for split in chosen.splits for one in chosen.methods
+        name_cell(method, split) for split in chosen.splits for method in chosen.methods
     )
     with ProcessPoolExecutor(chosen.jobs, get_context("spawn"), prepare_worker) as pool:
         found = pool.map(partial(search_method_rate, chosen), chosen.methods)

@@ -60,7 +60,7 @@ TOPOLOGIES = {
 def run(sets: list[str], *options: str) -> list[dict[str, Any]]:
     """Run a federation, and return the lines of its metrics."""
     with tempfile.TemporaryDirectory() as folder:
-        arguments = [*(f"--set={one}" for one in sets), *options, "--out", folder]
+        arguments = [*(f"--set={override}" for override in sets), *options, "--out", folder]
         command = [sys.executable, "-m", "hierfl", "run", *arguments]
         subprocess.run(command, env=ENVIRONMENT, stdout=subprocess.DEVNULL, check=True)
         return metrics(Path(folder))

@@ -1,4 +1,4 @@
-"""Compares the speed and memory of the demo with those of the same gradients without a federation.
+"""Compares the speed and memory of the demo and of the same gradients without a federation.
 
 The default federation has 2 edges with 3 devices each, the model `cnn`, batch size 64, and
 Fashion-MNIST, and is evaluated after each round. Before it runs, as many processes compute as many

@@ -36,11 +36,11 @@ WAYS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
     "encoder": ("linear", {"encoder": "timm/resnet18.a1_in1k"}, {"rounds": 20}),
     "whole": ("resnet:build", {}, {"rounds": 5, "batch_size": 16}),
 }
-"""The model, and keys of `data` and `algorithm`. The last one is that of examples/models."""
+"""The model, and keys of `data` and `algorithm`. The last model comes from examples/models."""
 
 
 def write_data(root: Path, samples: int, seed: int) -> None:
-    """Write random images for each device, and those of the cloud."""
+    """Write random images for each device, and for the cloud."""
     data = load_builtin_dataset("fashion-mnist")
     order = np.random.Generator(np.random.PCG64(seed)).permutation(len(data.train[0]))
     shares = {

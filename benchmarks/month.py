@@ -2,7 +2,7 @@
 
     python -m benchmarks.month [--pause 1080] [--runs 3] [--nat 120]
 
-The project is that of `init --metered`, with TLS and `repeat`, and each node is started by its own
+The project is made by `init --metered`, with TLS and `repeat`, and each node is started by its own
 command. The kernel counts some runs in a row, each with the short pause before it. Then the
 schedule becomes daily, and the kernel counts the silence. Needs Linux and root.
 
@@ -80,7 +80,7 @@ def wait_for_run(number: int, limit_s: float) -> float:
 
 
 def main() -> None:
-    """Print each run's bytes, those of the pause, and the month's total."""
+    """Print each run's bytes, the bytes of the pause, and the month's total."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--pause", type=float, default=1080, help="seconds; best whole heartbeats")
     parser.add_argument("--runs", type=int, default=3)

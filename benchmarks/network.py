@@ -199,7 +199,10 @@ def measure_upload(data: Path, topology: Path) -> Result:
         archives = [b"".join(content[: len(content) // devices] for content in contents)]
     else:
         folders = (data / "train").iterdir()
-        archives = [b"".join(map(Path.read_bytes, sorted(one.iterdir()))) for one in folders]
+        archives = [
+            b"".join(map(Path.read_bytes, sorted(device_folder.iterdir())))
+            for device_folder in folders
+        ]
     sizes = (len(lzma.compress(archive)) for archive in archives)
     return {"bytes": fmean(sum(count_packet_bytes(size, has_tls=False)) for size in sizes)}
 
@@ -226,7 +229,10 @@ def format_cell(runs: Sequence[Result], targets: Sequence[TargetScore]) -> str:
 
     A mean of only the seeds that reach the target would flatter the method.
     """
-    sizes = [one.count_bytes(run["curve"]) / 1e3 for run, one in zip(runs, targets, strict=True)]
+    sizes = [
+        run_target.count_bytes(run["curve"]) / 1e3
+        for run, run_target in zip(runs, targets, strict=True)
+    ]
     if misses := sizes.count(math.inf):
         size, score = np.mean([run["curve"][-1] for run in runs], axis=0)
         cell = f"{misses} missed: {score:.3g} after {size / 1e3:,.0f}"
@@ -260,7 +266,7 @@ def draw_curves(results_by_set: dict[str, DataSetResults], file: Path) -> None:
             sizes, scores = np.mean([run["curve"] for run in runs], axis=0).T
             panel.plot(sizes, scores, ".-", color=COLOURS[method], label=LABELS[method])
         panel.axvline(results.upload_bytes, color="grey", label="uploading the data")
-        target = fmean(one.value for one in results.targets)
+        target = fmean(seed_target.value for seed_target in results.targets)
         panel.axhline(target, color="black", linestyle=":", label="target")
         metric = results.targets[0].metric
         panel.set(title=name, xscale="log", xlabel="IP bytes of a device", ylabel=metric)

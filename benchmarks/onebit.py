@@ -163,13 +163,13 @@ class Setting:
         build: returns the model.
         lr: the learning rate of the nodes.
         optimizer: "sgd" (with momentum 0.9), "adam", or "scaffold" (SGD with control variates).
-        server_lr: that of FedAdam; None: FedAvg.
+        server_lr: the learning rate of FedAdam; None: FedAvg.
         takes_median: whether the strategy is FedMedian instead.
         nodes: the number of nodes.
         fraction: the share of the nodes that train in a round.
         images: the number of training images or rows of all nodes together.
         rounds: the number of rounds.
-        concentration: that of the Dirichlet distribution of a node's classes.
+        concentration: the parameter of the Dirichlet distribution of a node's classes.
         draw_rows: for a regression, returns so many inputs and targets, which nodes share evenly.
     """
 
@@ -229,11 +229,14 @@ def draw_shares(setting: Setting, seed: int) -> list[Tensor]:
     labels = load_images("train")[1][:50_000].numpy()
     chances = (rng.dirichlet([setting.concentration] * 10)[labels] for _ in range(setting.nodes))
     size = setting.images // setting.nodes
-    return [torch.tensor(rng.choice(len(labels), size, p=one / one.sum())) for one in chances]
+    return [
+        torch.tensor(rng.choice(len(labels), size, p=node_chances / node_chances.sum()))
+        for node_chances in chances
+    ]
 
 
 def make_data(setting: Setting, seed: int) -> list[tuple[Tensor, Tensor]]:
-    """Return the inputs and the targets of each node, and last those of the test."""
+    """Return the inputs and the targets of each node, and last the test's inputs and targets."""
     if setting.draw_rows is not None:
         sizes = [setting.images // setting.nodes] * setting.nodes + [TEST_IMAGES]
         inputs, targets = setting.draw_rows(sum(sizes))
@@ -263,8 +266,8 @@ def train_step(
 
 def get_sent_state(net: nn.Module) -> dict[str, Tensor]:
     """Return the `state_dict` without frozen parameters."""
-    frozen = {name for name, one in net.named_parameters() if not one.requires_grad}
-    return {name: one for name, one in net.state_dict().items() if name not in frozen}
+    frozen = {name for name, parameter in net.named_parameters() if not parameter.requires_grad}
+    return {name: tensor for name, tensor in net.state_dict().items() if name not in frozen}
 
 
 def make_app(
@@ -273,8 +276,10 @@ def make_app(
     """Return a node's app; all nodes use the module `net`, one after the other."""
     app = ClientApp(mods=mods)
     images, labels = share
-    trained = {name: one for name, one in net.named_parameters() if one.requires_grad}
-    controls = {name: torch.zeros_like(one) for name, one in trained.items()}
+    trained = {
+        name: parameter for name, parameter in net.named_parameters() if parameter.requires_grad
+    }
+    controls = {name: torch.zeros_like(parameter) for name, parameter in trained.items()}
 
     @app.train()
     def train(message: Message, context: Context) -> Message:
@@ -293,11 +298,11 @@ def make_app(
         batches = torch.split(torch.randperm(len(labels), generator=draws), 32)
         for batch in batches:
             train_step(net, optimizer, images[batch], labels[batch])
-            for name, one in corrected.items():
-                one.data -= setting.lr * (given[CONTROL_PREFIX + name] - controls[name])
+            for name, parameter in corrected.items():
+                parameter.data -= setting.lr * (given[CONTROL_PREFIX + name] - controls[name])
         state = get_sent_state(net)
-        for name, one in corrected.items():  # option II of arXiv 1910.06378
-            gradient = (given[name] - one.data) / (len(batches) * setting.lr)
+        for name, parameter in corrected.items():  # option II of arXiv 1910.06378
+            gradient = (given[name] - parameter.data) / (len(batches) * setting.lr)
             state[CONTROL_PREFIX + name] = gradient - given[CONTROL_PREFIX + name]
             controls[name] += state[CONTROL_PREFIX + name]
         metrics = MetricRecord({"num-examples": len(labels)})
@@ -363,7 +368,7 @@ def make_grid(apps: list[ClientApp]) -> MemoryGrid:
     """Return a grid with a node for each app."""
     contexts = [Context(1, number, {}, RecordDict(), {}) for number in range(1, len(apps) + 1)]
     responders = map(RequestResponder, apps, contexts)
-    return MemoryGrid({f"node-{number}": one for number, one in enumerate(responders)})
+    return MemoryGrid({f"node-{number}": responder for number, responder in enumerate(responders)})
 
 
 def run(setting: Setting, method: str, seed: int) -> dict[int, tuple[float, int]]:
@@ -383,7 +388,7 @@ def run(setting: Setting, method: str, seed: int) -> dict[int, tuple[float, int]
         strategy = FedMedian(fraction_evaluate=0.0)
     if setting.optimizer == "scaffold":
         strategy = Scaffold()
-        first |= {CONTROL_PREFIX + name: torch.zeros_like(one) for name, one in first.items()}
+        first |= {CONTROL_PREFIX + name: torch.zeros_like(tensor) for name, tensor in first.items()}
     results = {}
 
     def evaluate(number: int, arrays: ArrayRecord) -> None:
@@ -416,9 +421,11 @@ def print_comparison(name: str, setting: Setting, methods: list[str], seeds: lis
         runs = exact if method == "float32" else [run(setting, method, seed) for seed in seeds]
         cells = []
         for number in exact[0]:
-            scores = [one[number][0] for one in runs]
-            plain = mean(one[number][0] for one in exact)
-            saving = sum(one[number][1] for one in exact) / sum(one[number][1] for one in runs)
+            scores = [curve[number][0] for curve in runs]
+            plain = mean(curve[number][0] for curve in exact)
+            saving = sum(curve[number][1] for curve in exact) / sum(
+                curve[number][1] for curve in runs
+            )
             cells.append(f"round {number}: {format_scores(setting, scores, plain)} {saving:5.1f}x")
         print(f"{name:14}{method:8}", *cells, sep="   ", flush=True)
 
@@ -434,7 +441,7 @@ def measure_round_seconds(method: str, rounds: int = 4) -> float:
     def train(message: Message, context: Context) -> Message:
         change = np.roll(noise, int(rng.integers(noise.size)))
         arrays = [
-            one + change for one in message.content.array_records["arrays"].to_numpy_ndarrays()
+            array + change for array in message.content.array_records["arrays"].to_numpy_ndarrays()
         ]
         metrics = MetricRecord({"num-examples": 1})
         content = RecordDict({"arrays": ArrayRecord(arrays), "metrics": metrics})

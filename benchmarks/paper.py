@@ -188,7 +188,9 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=Path("runs/paper"))
     arguments = parser.parse_args()
     configure_torch()
-    runs = {one: measure_setting(one, arguments.seeds, arguments.out) for one in SETTINGS}
+    runs = {
+        setting: measure_setting(setting, arguments.seeds, arguments.out) for setting in SETTINGS
+    }
     header = ["algorithm", "partition", "batch size", "lr", "accuracy", "payload"]
     print(format_markdown_table(header, [format_row(*item) for item in runs.items()]))
     draw_curves(runs, arguments.out / "paper.png")

@@ -70,9 +70,14 @@ def load_pooled_data(
     by_node, facts = load_all_node_data(plain)
     holders = [by_node[name] for name in plain.tree.devices] if test_root else [by_node["cloud"]]
     train = stack_samples(
-        [prepare_samples(plain, one, one.require_train_samples(), facts) for one in holders]
+        [
+            prepare_samples(plain, holder, holder.require_train_samples(), facts)
+            for holder in holders
+        ]
     )
-    tests = [prepare_samples(plain, one, one.test, facts) for one in holders if one.test]
+    tests = [
+        prepare_samples(plain, holder, holder.test, facts) for holder in holders if holder.test
+    ]
     for folder in sorted(test_root.iterdir()) if test_root else ():
         reading = plain.model_copy(update={"data": plain.data.model_copy(update={"root": folder})})
         loaded = load_node_data(reading, plain.tree.devices[0])
@@ -148,7 +153,7 @@ def main() -> None:
     parser.add_argument("names", nargs="+", metavar="NAME|FOLDER")
     parser.add_argument("--epsilons", type=float, nargs="+", default=[1, 4, 8])
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
-    parser.add_argument("--opacus-lr", type=float, help="by default, that of hierfl")
+    parser.add_argument("--opacus-lr", type=float, help="by default, the learning rate of hierfl")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     arguments = parser.parse_args()
     logging.disable(logging.WARNING)

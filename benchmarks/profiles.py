@@ -33,7 +33,7 @@ WAITS = re.compile(
     r"\w*\.?(select|wait|get|result|_run_once|run_one|receive|_worker|_wait_for_tstate_lock) |"
     r"Thread\.run "
 )
-"""The innermost functions of threads that wait, among them those of gRPC."""
+"""The innermost functions of threads that wait, among them gRPC's functions."""
 
 OURS = re.compile(r"(\S+) \(((?:hierfl|clients|edge|cloud)/\S+\.py):\d+\)")
 

@@ -5,7 +5,7 @@
 
 FOLDER has a subfolder for each set; see `_real_data_sets`. Needs pandas and scikit-learn. `init`,
 `run` and `predict` all work in this process, so the time of a run has no imports in it. It is CPU
-time, user and system, with that of the workers that a run forks.
+time, user and system, with the CPU time of the workers that a run forks.
 """
 
 from __future__ import annotations

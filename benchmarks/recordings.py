@@ -58,7 +58,7 @@ def read_peak_megabytes() -> float:
 
 
 def main() -> None:
-    """Print the figures for one amount of data; those of sound also with cached features."""
+    """Print the figures for one amount of data; for sound also with cached features."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("kind", choices=["sound", "rows"])
     parser.add_argument("amounts", type=float, nargs="+", help="ascending; hours or rows")

@@ -1,4 +1,4 @@
-"""Compares a round trip of `hierfl flower run` with that of Flower's deprecated `start_server`.
+"""Compares the round trips of `hierfl flower run` and of Flower's deprecated `start_server`.
 
 A server sends a model to all nodes, which return it unchanged. Both run by turns. Printed are the
 median of all rounds but each first, the time that a tenth of them stays below, which other work on

@@ -3,7 +3,7 @@
     python -m benchmarks.slow_device [--steps 1 5] [--rounds 30]
 
 Two devices need 0.1 s for a gradient, and a third one 2 s. The figure is the mean duration of a
-round with all three and `quorum.devices: 0.6`, divided by that of the two fast devices alone.
+round with all three and `quorum.devices: 0.6`, divided by the mean with the two fast devices alone.
 """
 
 from __future__ import annotations

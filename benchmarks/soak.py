@@ -8,7 +8,7 @@ checkpoint is compared with a run in one process without faults.
     python -m benchmarks.soak [--seconds 600] [--seed 1] [--dataset digits] [--topology FILE]
                               [--failover]
 
-The test checks that no round is lost, that the model is bit-identical to that of the run without
+The test checks that no round is lost, that the model has the same bits as in the run without
 faults, that the memory grows by less than 5% after a process's first minute, that the number of
 open files is constant, and that no process remains. Otherwise the exit code is 1, and the run
 folder is kept.

@@ -50,7 +50,7 @@ def build(kind: str) -> nn.Module:
 
 
 class CheckTimer:
-    """Adds up the CPU time of the checks, and notes it with that of the process in each round."""
+    """Adds up the checks' CPU time, and notes it with the process's CPU time in each round."""
 
     def __init__(self) -> None:
         self.rounds: list[tuple[float, float]] = []

@@ -112,9 +112,9 @@ def main() -> None:
         )
     few = min(MANY)
     many = max(MANY)
-    each = (memory[many] - memory[few]) / (many - few)
+    bytes_per_device = (memory[many] - memory[few]) / (many - few)
     print(
-        f"memory per device, from {few} to {many}: {each / 1000:.0f} KB, "
+        f"memory per device, from {few} to {many}: {bytes_per_device / 1000:.0f} KB, "
         f"of which a ballot is {SIZE / 1000:.1f}"
     )
 

@@ -41,8 +41,8 @@ WAYS: dict[str, dict[str, Any]] = {
 
 def write_data(pictures: Path, data: Path, nodes: int, samples: int) -> None:
     """Give each node so many random pictures, and the server a few."""
-    train = [one[: nodes * samples] for one in np.load(pictures / "train.npz").values()]
-    make_data.write_partitions(train, [one[:10] for one in train], data, nodes, None, 1)
+    train = [array[: nodes * samples] for array in np.load(pictures / "train.npz").values()]
+    make_data.write_partitions(train, [array[:10] for array in train], data, nodes, None, 1)
 
 
 def make_topology(way: str, data: Path, rounds: int, nodes: int, ports: list[int]) -> Config:

@@ -33,8 +33,8 @@ FIRST_RATE = 0.05
 
 def write_data(pictures: Path, data: Path, samples: int, seed: int) -> None:
     """Divide `samples` of the stored pictures among the nodes; every second one is for the test."""
-    train = [one[:samples] for one in np.load(pictures / "train.npz").values()]
-    test = [one[::2] for one in np.load(pictures / "test.npz").values()]
+    train = [array[:samples] for array in np.load(pictures / "train.npz").values()]
+    test = [array[::2] for array in np.load(pictures / "test.npz").values()]
     make_data.write_partitions(train, test, data, DEVICES, ALPHAS["dirichlet"], seed)
 
 

@@ -78,7 +78,9 @@ def compare_lone_node(turns: int) -> None:
     for threads, variables in (("1", ONE_THREAD), ("all", {})):
         times = [{way: measure_node(way, 60, variables)[0] for way in ways} for _ in range(turns)]
         for way in ways[1:]:
-            own, plain = (1e3 * median(turn[one] for turn in times) for one in (way, "plain"))
+            own, plain = (
+                1e3 * median(turn[timed_way] for turn in times) for timed_way in (way, "plain")
+            )
             ratios = format_ratios([turn[way] / turn["plain"] for turn in times])
             print(f"| {way} | {threads} | {own:.0f} | {plain:.0f} | {ratios} |", flush=True)
     model_bytes = sum(parameter.nbytes for parameter in build().parameters())

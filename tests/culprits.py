@@ -31,12 +31,12 @@ def main() -> int:
     tested, blamed = pinned(), False
     for name in sorted(direct() & tested.keys() - {"torchvision"}):
         group = TOGETHER.get(name, (name,))
-        here = {one: version(one).partition("+")[0] for one in group}
-        if all(here[one] == tested[one] for one in group):
+        here = {package: version(package).partition("+")[0] for package in group}
+        if all(here[package] == tested[package] for package in group):
             continue
-        install(f"{one}=={tested[one]}" for one in group)
+        install(f"{package}=={tested[package]}" for package in group)
         fixed = failed - repeat(failed)
-        install(f"{one}=={here[one]}" for one in group)
+        install(f"{package}=={here[package]}" for package in group)
         if fixed:
             blamed = True
             print(f"{name} {here[name]}: these tests pass with {tested[name]}")
@@ -51,9 +51,11 @@ def pinned() -> dict[str, str]:
     found = {}
     for line in Path("constraints.txt").read_text().splitlines():
         if line and not line.startswith("#"):
-            one = Requirement(line)
-            if one.marker is None or one.marker.evaluate():
-                found[canonicalize_name(one.name)] = re.sub("^==", "", str(one.specifier))
+            requirement = Requirement(line)
+            if requirement.marker is None or requirement.marker.evaluate():
+                found[canonicalize_name(requirement.name)] = re.sub(
+                    "^==", "", str(requirement.specifier)
+                )
     return found
 
 

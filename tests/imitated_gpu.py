@@ -60,7 +60,7 @@ class ImitatedGpus:
         tensors = [*filter(torch.is_tensor, tree_leaves((arguments, options)))]
         if options.get("device") is not None:
             return self._create(function, arguments, options)
-        if all(self._locate(one) == HOST for one in tensors):
+        if all(self._locate(tensor) == HOST for tensor in tensors):
             return function(*arguments, **options)
         if name == "copy_":
             self._count_copy(*map(self._locate, tensors))
@@ -89,14 +89,14 @@ class ImitatedGpus:
         source = self._locate(tensor)
         target = HOST if name == "cpu" else source
         dtype = tensor.dtype
-        for one in (*arguments, *options.values()):
-            if torch.is_tensor(one):
-                target = self._locate(one)
-                dtype = one.dtype
-            elif isinstance(one, str | torch.device):
-                target = _resolve_device(one)
-            elif isinstance(one, torch.dtype):
-                dtype = one
+        for argument in (*arguments, *options.values()):
+            if torch.is_tensor(argument):
+                target = self._locate(argument)
+                dtype = argument.dtype
+            elif isinstance(argument, str | torch.device):
+                target = _resolve_device(argument)
+            elif isinstance(argument, torch.dtype):
+                dtype = argument
         if source == target == HOST or target.type == "meta":
             moved = getattr(tensor, name)
             return moved(*arguments, **options, **({"copy": True} if copy else {}))
@@ -126,7 +126,11 @@ class ImitatedGpus:
             if self._locate(lengths) != HOST:
                 raise RuntimeError(f"{name}: the lengths should be a CPU tensor")
         # A scalar on the host goes with any device.
-        devices = {self._locate(one) for one in tensors if one.ndim or self._locate(one) != HOST}
+        devices = {
+            self._locate(tensor)
+            for tensor in tensors
+            if tensor.ndim or self._locate(tensor) != HOST
+        }
         if len(devices) > 1:
             names = " and ".join(sorted(map(str, devices)))
             raise RuntimeError(f"{name}: expected all tensors on the same device, found {names}")

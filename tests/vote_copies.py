@@ -57,7 +57,7 @@ def measure_steps(
         return net.cpu().state_dict()
 
     replies = run_voted_round(kind, lambda: build_resnet_tensors(chosen.width), train, chosen.steps)
-    weights = torch.cat([one.flatten() for one in replies["a"].values()])
+    weights = torch.cat([tensor.flatten() for tensor in replies["a"].values()])
     return costs[-chosen.steps :], zlib.crc32(weights.numpy().data)
 
 

@@ -37,9 +37,9 @@ class VotingCluster:
         messages = self.make_messages(*arguments, **options)
         replies = self.grid.send_and_receive(messages, timeout=timeout)
         self.errors = {
-            self.grid.names[one.metadata.src_node_id]: one.error.reason
-            for one in replies
-            if one.has_error()
+            self.grid.names[reply.metadata.src_node_id]: reply.error.reason
+            for reply in replies
+            if reply.has_error()
         }
         return self.results
 
@@ -153,8 +153,10 @@ def imitate_mean_votes(make_optimizer, steps, abstains=()):
         for name in voters:
             loss = compute_loss(net, name, steps[name][turn])
             gradients = torch.autograd.grad(loss, net.parameters())
-            for own, mean, one in zip(residuals[name], residuals["edge"], gradients, strict=True):
-                mean.add_(send_one_bit(own.add_(one)) / len(voters))
+            for own, mean, gradient in zip(
+                residuals[name], residuals["edge"], gradients, strict=True
+            ):
+                mean.add_(send_one_bit(own.add_(gradient)) / len(voters))
         for parameter, mean in zip(net.parameters(), residuals["edge"], strict=True):
             parameter.grad = send_one_bit(mean)
         optimizer.step()

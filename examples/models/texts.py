@@ -27,7 +27,7 @@ class Scores(nn.Module):
 
 
 class MiniLM(hierfl.Classification):
-    """A small language model with a new last layer; `name` can be that of any BERT."""
+    """A small language model with a new last layer; `name` can select any BERT."""
 
     name = "sentence-transformers/all-MiniLM-L6-v2"
 

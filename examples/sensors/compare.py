@@ -64,8 +64,8 @@ def errors(run: Path, unit: Errors) -> Errors:
 
 def evaluated(found: Sequence[Errors]) -> tuple[float, float]:
     """Return the error of normal rows and the area under the ROC curve, as means over models."""
-    normal = float(np.mean([one[ANOMALY == 0].mean() for one in found]))
-    return normal, float(np.mean([area(one, ANOMALY) for one in found]))
+    normal = float(np.mean([scores[ANOMALY == 0].mean() for scores in found]))
+    return normal, float(np.mean([area(scores, ANOMALY) for scores in found]))
 
 
 def compare(algorithm: str, seed: int) -> dict[str, tuple[float, float]]:

@@ -1,4 +1,4 @@
-"""Crashes here are those of processes: what they have written is there without a flushed disk."""
+"""Crashes here hit only processes: what they have written is there without a flushed disk."""
 
 from __future__ import annotations
 

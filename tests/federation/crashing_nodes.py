@@ -125,7 +125,7 @@ def run(
 
             node: Node = DeviceNode(build, crashes.get(name, {}), machine)
         else:
-            children = {each: child(each) for each in config.tree.children[name]}
+            children = {child_name: child(child_name) for child_name in config.tree.children[name]}
 
             def build() -> tuple[ClientApp, VoteHandler | None]:
                 node = make_inner_node(

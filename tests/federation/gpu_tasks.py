@@ -19,7 +19,7 @@ def draw(*shape):
 
 
 def split(*tensors):
-    return tuple(one[:48] for one in tensors), tuple(one[48:] for one in tensors)
+    return tuple(tensor[:48] for tensor in tensors), tuple(tensor[48:] for tensor in tensors)
 
 
 def load_classification():
@@ -114,9 +114,9 @@ class Centering(hierfl.Classification):
     """Uses its tensor on the CPU in a `collate_fn`."""
 
     def load(self, node):
-        splits = [TensorDataset(*one) for one in load_classification()]
+        splits = [TensorDataset(*split_tensors) for split_tensors in load_classification()]
         self.mean = splits[0].tensors[0].mean(0)
-        return hierfl.Data(*(DataLoader(one, 8, collate_fn=self.collate) for one in splits))
+        return hierfl.Data(*(DataLoader(split, 8, collate_fn=self.collate) for split in splits))
 
     def collate(self, samples):
         inputs, labels = default_collate(samples)
@@ -186,8 +186,10 @@ class Sequences(hierfl.Task):
     """Gets objects of its own from a `collate_fn`."""
 
     def load(self, node):
-        splits = (TensorDataset(*one) for one in load_classification())
-        return hierfl.Data(*(DataLoader(one, 8, collate_fn=collate_sequences) for one in splits))
+        splits = (TensorDataset(*split_tensors) for split_tensors in load_classification())
+        return hierfl.Data(
+            *(DataLoader(split, 8, collate_fn=collate_sequences) for split in splits)
+        )
 
     def build(self, facts):
         return nn.GRU(1, 2)

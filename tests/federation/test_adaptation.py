@@ -95,7 +95,9 @@ def test_with_noise_no_figure_leaves_a_device(topology, tmp_path, monkeypatch):
     monkeypatch.setattr(AdaptationSums, "from_status", lambda s: received.append(s) or parse(s))
     private = topology.replace(*keys, "algorithm.name=hier-signsgd", "adapt={alone: false}")
     run = hierfl.run(private, out=tmp_path / "run", progress=False)
-    assert received and not any(one.evaluated or one.counts or one.progress for one in received)
+    assert received and not any(
+        report.evaluated or report.counts or report.progress for report in received
+    )
     check_odd_device_has_its_own_model(run)
 
 

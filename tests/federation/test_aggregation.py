@@ -145,12 +145,12 @@ def flat(*sizes: float) -> list[np.ndarray]:
 
 @pytest.mark.parametrize("name", SCALED)
 def test_inflated_scales_are_cut_by_clipping_and_outvoted_by_medians(name: str) -> None:
-    one = 2.0**-8  # a scale that ef-lion's logarithms hold exactly
+    unit = 2.0**-8  # a scale that ef-lion's logarithms hold exactly
     ways = {"mean": -252 / 5, "clip": (4 - CLIP_FACTOR) / 5, "median": 1.0, "nearest": 1.0}
     ways["clip-norm"] = ways["clip"]
     for way, expected in ways.items():
-        made = outcome(name, way, flat(one, one, one, one, -256 * one))
-        np.testing.assert_allclose(made, expected * one, rtol=1e-3, atol=1e-6)
+        made = outcome(name, way, flat(unit, unit, unit, unit, -256 * unit))
+        np.testing.assert_allclose(made, expected * unit, rtol=1e-3, atol=1e-6)
 
 
 @pytest.mark.parametrize("name", SCALED)

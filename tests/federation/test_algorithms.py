@@ -167,8 +167,8 @@ def test_hier_qsgd_rounds_as_its_bits_say() -> None:
 @pytest.mark.medium
 def test_hier_fedavg_with_one_local_step_is_hier_sgd() -> None:
     sets = ["algorithm.lr=0.1"]
-    one = ["algorithm.name=hier-fedavg", "algorithm.options.local_steps=1"]
-    a = trained(*sets, *one, targets=TARGETS, examples=EXAMPLES).strategy.base
+    one_local_step = ["algorithm.name=hier-fedavg", "algorithm.options.local_steps=1"]
+    a = trained(*sets, *one_local_step, targets=TARGETS, examples=EXAMPLES).strategy.base
     b = trained(*sets, "algorithm.name=hier-sgd", targets=TARGETS, examples=EXAMPLES).strategy.base
     np.testing.assert_allclose(a, b, atol=1e-5)
 

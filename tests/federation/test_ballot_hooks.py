@@ -71,13 +71,15 @@ def test_a_channel_that_changes_nothing_changes_no_bit(algorithm):
     plain = run(*sets, buffers=2)
     hooked = run(*sets, f"channel.kind={HERE}:pass_on", buffers=2)
     assert hooked.strategy.base.tobytes() == plain.strategy.base.tobytes()
-    assert [one.loss for one in hooked.results] == [one.loss for one in plain.results]
+    assert [result.loss for result in hooked.results] == [result.loss for result in plain.results]
 
 
 @pytest.mark.parametrize("dishonest", ["a", "ab"])
 def test_colluding_devices_vote_against_the_honest_majority(dishonest):
     def combine(gradients):
-        honest = sum(np.sign(one) for name, one in gradients.items() if name not in dishonest)
+        honest = sum(
+            np.sign(gradient) for name, gradient in gradients.items() if name not in dishonest
+        )
         lie = -np.where(honest == 0, np.sign(gradients["a"]), np.sign(honest))
         return np.sign(honest + len(dishonest) * lie)
 
@@ -102,7 +104,9 @@ def test_an_own_attack_replaces_the_ballots():
 
 def test_lost_ballots_do_not_count():
     federation = run(*ONE_EDGE, *PLAIN, f"channel.kind={HERE}:lose_a_and_b")
-    expected = train_by_hand(lambda each: np.sign(sum(np.sign(each[name]) for name in "cdf")))
+    expected = train_by_hand(
+        lambda device_gradients: np.sign(sum(np.sign(device_gradients[name]) for name in "cdf"))
+    )
     np.testing.assert_allclose(federation.strategy.base, expected, atol=1e-6)
     assert (federation.results[0].voters, federation.results[0].examples) == ({"e": 3}, 3 * 4 * 10)
 

@@ -49,11 +49,11 @@ def test_reports_and_what_was_not_reported_are_all_that_was_decided(name: str, c
     algorithm = BUILT_IN_ALGORITHMS[name](LAYOUT, Settings(steps=4, uplink=uplink))
     device, edge, draw = algorithm.device_state(), algorithm.edge_state(), np.random.default_rng(0)
     weights, reported = np.zeros(LAYOUT.d, np.float32), np.zeros(LAYOUT.d)
-    one = np.float32(1)
+    unit = np.float32(1)
     for t in range(1, 6):
         round_ = algorithm.edge_round(edge, [10])
         for s in range(1, 5):
-            at = Step(1, "edge", t, s, one)
+            at = Step(1, "edge", t, s, unit)
             gradient = draw.standard_normal(LAYOUT.d, np.float32)
             round_.add(0, algorithm.ballot(device, gradient, at))
             algorithm.apply(weights, round_.decide(at), at)

@@ -270,7 +270,7 @@ def test_no_device_is_late_in_one_process(monkeypatch: pytest.MonkeyPatch) -> No
     )
     federation = toy(["quorum.devices=0.6"])
     federation.run()
-    assert [one.examples for one in federation.results] == [240, 240, 240]
+    assert [result.examples for result in federation.results] == [240, 240, 240]
 
 
 @pytest.mark.medium
@@ -296,5 +296,5 @@ def test_a_device_whose_reply_to_the_base_comes_too_late_votes_with_its_weight(
 
     monkeypatch.setattr(grid, "stream", too_late)
     federation.run()
-    assert [one.examples for one in federation.results] == [240, 240, 240]
+    assert [result.examples for result in federation.results] == [240, 240, 240]
     assert federation.strategy.base.tobytes() == undisturbed.strategy.base.tobytes()

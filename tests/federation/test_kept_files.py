@@ -24,7 +24,7 @@ def test_results_are_synced_before_the_summary(topology, tmp_path, monkeypatch):
     synced = []
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor)))
     hierfl.run(topology, out=tmp_path / "run", progress=False)
-    order = {(one.st_ino, one.st_size): place for place, one in enumerate(synced)}
+    order = {(status.st_ino, status.st_size): place for place, status in enumerate(synced)}
 
     def find_sync(name):
         status = (tmp_path / "run" / name).stat()

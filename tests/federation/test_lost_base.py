@@ -73,5 +73,5 @@ def test_a_run_recovers_from_a_corrupt_checkpoint(
     assert "east-0 needs the whole model: " in caplog.text
     assert faults.lost == 1
     final = hash_model(undisturbed.strategy.base)
-    assert {each.replica.hash for each in spoiled.devices.values()} == {final}
+    assert {device.replica.hash for device in spoiled.devices.values()} == {final}
     assert hash_model(spoiled.strategy.base) == final

@@ -56,7 +56,7 @@ def test_sums_are_exact_at_any_size_and_show_what_is_not_finite():
     parts = [{"a": np.array([1e-30, 1e30, -2.5, last])} for last in (1, math.inf, 3)]
     parts[0]["rare"] = np.array(1.0)
     shapes = choose_summed_shapes(
-        [{name: one.shape for name, one in part.items()} for part in parts]
+        [{name: array.shape for name, array in part.items()} for part in parts]
     )
     keys = [bytes([number]) * 32 for number in range(3)]
     masked = [mask_arrays(part, shapes, [keys[i]], [keys[i - 1]]) for i, part in enumerate(parts)]

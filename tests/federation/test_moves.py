@@ -108,7 +108,7 @@ def test_the_global_control_variate_stays_the_mean_of_the_edges(tmp_path, monkey
     def compare_with_cloud(self, state, reports, at):
         result = change(self, state, reports, at)
         edges = variates[-len(reports) :]
-        mean = sum(one.weight * edge["own"] for one, edge in zip(reports, edges, strict=True))
+        mean = sum(report.weight * edge["own"] for report, edge in zip(reports, edges, strict=True))
         errors.append(np.abs(state["mean"] - mean).max())
         return result
 

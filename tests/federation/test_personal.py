@@ -55,7 +55,9 @@ def test_devices_of_a_simulation_keep_their_best_models(tmp_path: Path) -> None:
     config = load_config(None, [*SETS, "evaluate.keep_best=true", "algorithm.rounds=3"])
     done: Any = run(config.model_dump(mode="json"), out=tmp_path, progress=False)
     east, west = (tmp_path / "checkpoints" / f"{name}-0.model" for name in ("east", "west"))
-    *shared, own = zip(*(load_model(one).model().parameters() for one in (east, west)), strict=True)
+    *shared, own = zip(
+        *(load_model(path).model().parameters() for path in (east, west)), strict=True
+    )
     assert shared[0][0].equal(shared[0][1]) and not own[0].equal(own[1])
     assert read_run_info(east)["round"] == done.summary["best"]["round"]
     assert not [*tmp_path.rglob("*.state")]

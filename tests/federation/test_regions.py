@@ -116,8 +116,8 @@ def train_on_different_optima(region_rounds: int | None, edge_rounds: int, *sets
 @pytest.mark.some(1)
 @pytest.mark.parametrize("rounds", [1, 3])
 def test_each_edge_corrects_towards_the_gradient_of_the_whole_tree(rounds: int) -> None:
-    # At this rate the weights keep their mean of 0, so that gradient has the mean -0.4. That of
-    # the northern region alone is -4, and that of the southern one 1.5. Rounds are long, because
+    # At this rate the weights keep their mean of 0, so that gradient has the mean -0.4. In
+    # the northern region alone it is -4, and in the southern region 1.5. Rounds are long, because
     # the mean of a few signs is a coarse estimate.
     sets = ["algorithm.lr=1e-6", "algorithm.edge_steps=24"]
     federation = train_on_different_optima(rounds, 2 * rounds, *sets)
@@ -146,9 +146,11 @@ def test_a_stored_run_keeps_its_separate_regions(tmp_path: Path) -> None:
     assert resumed.algorithm.region_rule == "separate"
     assert inherit_reader_settings(config, tmp_path).algorithm.region_rule is None
     assert compute_config_digest(resumed) == compute_config_digest(config)
-    for one in (config, resumed):
-        sent = upgrade_config(convert_for_nodes(yaml.safe_load(one.to_yaml()) | {"format": 2}))
-        assert sent["algorithm"]["region_rule"] == one.algorithm.region_rule
+    for run_config in (config, resumed):
+        sent = upgrade_config(
+            convert_for_nodes(yaml.safe_load(run_config.to_yaml()) | {"format": 2})
+        )
+        assert sent["algorithm"]["region_rule"] == run_config.algorithm.region_rule
 
 
 @pytest.mark.medium
@@ -157,7 +159,9 @@ def test_nodes_of_an_earlier_release_get_nothing_that_they_do_not_know() -> None
     federation.inner["north"].parent_revision = REVISION_LINKS_REGIONS - 1
     federation.grids["town"].roster["a"].revision = REVISION_LINKS_REGIONS - 1
     federation.run()
-    assert not any(one.control for one in federation.strategy.rounds.coordinator.reports.values())
+    assert not any(
+        report.control for report in federation.strategy.rounds.coordinator.reports.values()
+    )
     assert not federation.inner["a"]._model.sends_model  # type: ignore[union-attr]
     assert federation.devices["a-0"].replica.hash == hash_model(federation.strategy.base)
 

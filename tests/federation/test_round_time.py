@@ -139,7 +139,10 @@ def test_a_round_may_have_other_steps_when_it_is_repeated(
     for i, (name, message, machine) in enumerate(CRASHES):
         crashes, sets = {name: {message: "before"}}, ["algorithm.round_time=4.5s"]
         crashing_nodes.run(crashes, machine, sets, tmp_path / str(i))  # it compares all bases
-        assert not [one for one in caplog.records if one.levelname != "INFO"], (name, message)
+        assert not [record for record in caplog.records if record.levelname != "INFO"], (
+            name,
+            message,
+        )
 
 
 class OwnChange(HierSignSGD):

@@ -79,14 +79,17 @@ def test_an_edge_that_counts_gets_the_same_counts(name: str) -> None:
         return
     plain, masked = (trained(*sets, *more, buffers=3) for more in ([], [MASKED]))
     assert hash_model(plain.strategy.base) == hash_model(masked.strategy.base)
-    for one, other in zip(plain.results, masked.results, strict=True):
-        assert one.loss == pytest.approx(other.loss, abs=1e-8)
-        assert (one.examples, one.voters) == (other.examples, other.voters)
+    for plain_result, masked_result in zip(plain.results, masked.results, strict=True):
+        assert plain_result.loss == pytest.approx(masked_result.loss, abs=1e-8)
+        assert (plain_result.examples, plain_result.voters) == (
+            masked_result.examples,
+            masked_result.voters,
+        )
     assert (
         masked.traffic.count_by_link("payload")["device_up"]
         == forecast_traffic(masked.config, masked.plan).sum_payload_bytes()["device_up"]
     )
-    buffers = [one.strategy.rounds.state.buffers for one in (plain, masked)]
+    buffers = [finished.strategy.rounds.state.buffers for finished in (plain, masked)]
     np.testing.assert_allclose(*buffers, rtol=1e-6)
 
 

@@ -92,13 +92,15 @@ LATE = {
 def test_the_same_devices_are_late_in_each_run_and_in_its_replay(
     tmp_path: Path, who: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    one, other = (run(tmp_path / name, *LATE[who], "algorithm.rounds=6") for name in "ab")
-    assert [*one.metrics] == [*other.metrics] and one.summary == other.summary
-    assert one.summary and one.summary["faults"]["late"]
-    replay_run(one.config, tmp_path / "a")
-    assert f"model {model(one)}: the same bits" in capsys.readouterr().out
+    first_run, second_run = (
+        run(tmp_path / name, *LATE[who], "algorithm.rounds=6") for name in "ab"
+    )
+    assert [*first_run.metrics] == [*second_run.metrics] and first_run.summary == second_run.summary
+    assert first_run.summary and first_run.summary["faults"]["late"]
+    replay_run(first_run.config, tmp_path / "a")
+    assert f"model {model(first_run)}: the same bits" in capsys.readouterr().out
     with pytest.raises(RunFailed):
-        replay_run(one.config.model_copy(update={"speeds": {"*": "1s"}}), tmp_path / "a")
+        replay_run(first_run.config.model_copy(update={"speeds": {"*": "1s"}}), tmp_path / "a")
 
 
 @pytest.mark.medium

@@ -54,6 +54,6 @@ def test_only_a_resumed_run_of_an_earlier_release_keeps_the_former_rule(tmp_path
     resumed = inherit_reader_settings(config, tmp_path, resumes=True)
     assert resumed.algorithm.decay_rule == "summed"
     assert inherit_reader_settings(config, tmp_path).algorithm.decay_rule is None
-    for one in (config, resumed):
-        sent = upgrade_config(convert_for_nodes(one.model_dump(mode="json")))
-        assert sent["algorithm"]["decay_rule"] == one.algorithm.decay_rule
+    for run_config in (config, resumed):
+        sent = upgrade_config(convert_for_nodes(run_config.model_dump(mode="json")))
+        assert sent["algorithm"]["decay_rule"] == run_config.algorithm.decay_rule

@@ -15,8 +15,8 @@ ALGORITHMS = ["hier-signsgd", "dc-hier-signsgd", "hier-fedavg", "ef-lion", "hier
 
 def federation(algorithm: str, held: dict[str, int], *sets: str) -> Toy:
     targets = {name: 5.0 if name == "east-1" else -5.0 for name in held}
-    one = [f"algorithm.name={algorithm}", "algorithm.lr=0.01", *sets]
-    return toy(one, targets=targets, examples=held)
+    overrides = [f"algorithm.name={algorithm}", "algorithm.lr=0.01", *sets]
+    return toy(overrides, targets=targets, examples=held)
 
 
 @pytest.mark.medium
@@ -39,10 +39,10 @@ def test_an_inflated_sample_count_is_capped_at_a_multiple_of_the_others(algorith
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_with_equal_weights_it_does_not_matter_what_anyone_holds(algorithm: str) -> None:
     uneven = {name: 1 + 700 * i for i, name in enumerate(HALF)}
-    one, other = (federation(algorithm, held, "weights=equal") for held in (HALF, uneven))
-    one.run()
-    other.run()
-    np.testing.assert_array_equal(one.strategy.base, other.strategy.base)
+    even_run, uneven_run = (federation(algorithm, held, "weights=equal") for held in (HALF, uneven))
+    even_run.run()
+    uneven_run.run()
+    np.testing.assert_array_equal(even_run.strategy.base, uneven_run.strategy.base)
 
 
 @pytest.mark.medium
@@ -50,11 +50,11 @@ def test_with_equal_weights_it_does_not_matter_what_anyone_holds(algorithm: str)
 def test_most_examples_is_what_a_device_counts_at_most(algorithm: str) -> None:
     uneven = {name: 50 + 500 * (i % 3) for i, name in enumerate(HALF)}
     cut = {name: min(held, 200) for name, held in uneven.items()}
-    one = federation(algorithm, uneven, "data.max_examples=200")
-    other = federation(algorithm, cut, "data.max_examples=1000")
-    one.run()
-    other.run()
-    np.testing.assert_array_equal(one.strategy.base, other.strategy.base)
+    capped_run = federation(algorithm, uneven, "data.max_examples=200")
+    cut_run = federation(algorithm, cut, "data.max_examples=1000")
+    capped_run.run()
+    cut_run.run()
+    np.testing.assert_array_equal(capped_run.strategy.base, cut_run.strategy.base)
 
 
 def test_devices_that_rest_do_not_lower_the_weight_of_other_clusters(

@@ -19,5 +19,5 @@ def trained(*sets: str) -> Toy:
 
 def moved(*sets: str) -> np.ndarray:
     """Return what one step, sent exactly, changes."""
-    one = ["algorithm.rounds=1", "algorithm.edge_steps=1", "algorithm.lr=0.01"]
-    return trained(*one, "downlink.codec=float32", *sets).strategy.base - START
+    single_step = ["algorithm.rounds=1", "algorithm.edge_steps=1", "algorithm.lr=0.01"]
+    return trained(*single_step, "downlink.codec=float32", *sets).strategy.base - START

@@ -146,7 +146,10 @@ BYTES: dict[str, bytes] = {
     "progress": frames.encode_progress(PROGRESS),
     **{f"step-{name}": frames.encode_step_frame(STEPS[name]) for name in STEPS},
     **{f"goodbye-{name}": frames.encode_goodbye(*GOODBYES[name]) for name in GOODBYES},
-    **{f"content-{name}": content_to_bytes(to_record_dict(one)) for name, one in CONTENTS.items()},
+    **{
+        f"content-{name}": content_to_bytes(to_record_dict(content))
+        for name, content in CONTENTS.items()
+    },
     **{
         f"message-{name}": frames.encode_message(message_to_bytes(m))
         for name, m in MESSAGES.items()

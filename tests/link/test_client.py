@@ -182,7 +182,7 @@ def test_a_message_without_a_function_in_the_app_is_one_line_in_the_log(
 ) -> None:
     request = of_type(kind)
     assert outcome(WELCOME, request, frames.encode_goodbye(pb.Goodbye.DONE, ""))[1] is None
-    (record,) = [each for each in caplog.records if each.levelname == "ERROR"]
+    (record,) = [logged for logged in caplog.records if logged.levelname == "ERROR"]
     assert record.exc_info is None
     assert record.getMessage() == f"the app has no function for a message of type {kind}"
 
@@ -345,12 +345,12 @@ def test_neither_progress_nor_requests_pile_up() -> None:
         connection = ConnectionPool().get_connection(caller, 1000)
         with closing(
             ChildStream(connection, caller, b"", lambda _: pb.Ballot(), lambda: None)
-        ) as one:
+        ) as child:
             for _ in range(2 * MAX_UNSENT_FRAMES):  # the parent does not read
-                one.send_progress(b"progress")
+                child.send_progress(b"progress")
             assert connection.writer.unsent_count == MAX_UNSENT_FRAMES
             for _ in range(MAX_UNREAD_FRAMES + 1):  # the child is busy
-                one.receive(frames.encode_message(REQUEST))
+                child.receive(frames.encode_message(REQUEST))
 
     with pytest.raises(LinkError, match="frames without waiting for a reply"):
         asyncio.run(flood())

@@ -71,8 +71,10 @@ def parent(told: pb.EnrolReply | None = EMPTY_REPLY) -> EnrolmentServer:
 
 def start(pool: ThreadPoolExecutor, server: EnrolmentServer, **facts: Facts) -> list[Future[Facts]]:
     return [
-        pool.submit(enrol_with_facts, client(server.listener.address, name.replace("_", "-")), one)
-        for name, one in facts.items()
+        pool.submit(
+            enrol_with_facts, client(server.listener.address, name.replace("_", "-")), child_facts
+        )
+        for name, child_facts in facts.items()
     ]
 
 
@@ -84,17 +86,17 @@ def test_all_children_get_the_merged_summary(pool: ThreadPoolExecutor) -> None:
         ]
         heard = EnrolmentCollector(server, NAMES).collect_facts(ALL)
         assert heard == FACTS
-        assert not any(one.done() for one in waiting)
+        assert not any(future.done() for future in waiting)
         whole = merge_facts(heard)
         publish_facts(server, whole)
-        assert [one.result(LIMIT_S) for one in waiting] == [whole] * 3
+        assert [future.result(LIMIT_S) for future in waiting] == [whole] * 3
     assert whole.labels == ("broken", "off", "on") and whole.examples == 15
 
 
 def test_one_of_several_runs_begins_without_children_whose_data_do_not_fit(
     pool: ThreadPoolExecutor,
 ) -> None:
-    """Two have the same number of votes: that of the last run decides. The third has no data."""
+    """Two have the same number of votes: the last run's value decides. The third has no data."""
     other = held(9, columns=("x", "z"))
     with parent() as server:
         collector = EnrolmentCollector(
@@ -150,12 +152,12 @@ def test_a_child_with_other_code_is_refused_before_its_data_count(pool: ThreadPo
 
 def test_equal_data_are_found_and_reported_to_the_parent(pool: ThreadPoolExecutor) -> None:
     def join(name: str, digest: bytes) -> None:
-        one = client(server.listener.address, name)
+        child = client(server.listener.address, name)
         enrol_with_facts(
-            one,
+            child,
             FACTS[name],
             [f"{name}: 3 files"],
-            compute_data_marks(one.query_parent().key, digest),
+            compute_data_marks(child.query_parent().key, digest),
         )
 
     with parent(told=None) as server:
@@ -183,8 +185,8 @@ def test_the_odd_one_out_is_named_and_may_come_again(pool: ThreadPoolExecutor) -
         (right,) = start(pool, server, pi_1=FACTS["pi-1"])
         assert heard.result(LIMIT_S) == FACTS
         publish_facts(server, merge_facts(FACTS))
-        for one in (*others, right):
-            assert one.result(LIMIT_S).examples == 15
+        for child in (*others, right):
+            assert child.result(LIMIT_S).examples == 15
 
 
 def test_missing_children_are_named_after_the_timeout(pool: ThreadPoolExecutor) -> None:
@@ -306,8 +308,8 @@ class TestCertificates:
                 self.enrolling(server, "a", None).enrol(FACTS["pi-1"].to_bytes())
             assert server.get_summaries() == {}
             publish_facts(server, merge_facts(FACTS))
-            one = self.enrolling(server, "a", home["a"].make_parent_credentials("cloud"))
-            assert enrol_with_facts(one, FACTS["pi-1"]) == merge_facts(FACTS)
+            child = self.enrolling(server, "a", home["a"].make_parent_credentials("cloud"))
+            assert enrol_with_facts(child, FACTS["pi-1"]) == merge_facts(FACTS)
 
     def test_only_the_parent_hears_what_a_child_holds(self, home: Federation) -> None:
         with EnrolmentServer(ParentListener("127.0.0.1:0", ["a"], credentials=home["b"])) as server:
@@ -323,21 +325,21 @@ class TestCertificates:
 def start_masked(
     pool: ThreadPoolExecutor, server: EnrolmentServer, *names: str
 ) -> list[Future[Facts]]:
-    def one(name: str) -> Facts:
+    def enrol_child(name: str) -> Facts:
         asking = client(server.listener.address, name)
         return enrol_masked(asking, FACTS[name], name, "edge", NAMES, None)
 
-    return [pool.submit(one, name) for name in names]
+    return [pool.submit(enrol_child, name) for name in names]
 
 
 def test_a_parent_gets_only_the_sum_of_the_devices_statistics(pool: ThreadPoolExecutor) -> None:
     with parent() as server:
         waiting = start_masked(pool, server, *NAMES)
         heard = EnrolmentCollector(server, NAMES).collect_facts(ALL)
-        assert {one.examples for one in heard.values()} == {1}
+        assert {child_facts.examples for child_facts in heard.values()} == {1}
         own = sum_masked_statistics(server, NAMES, heard, LIMIT_S)
         publish_facts(server, own)
-        assert [one.result(LIMIT_S) for one in waiting] == [own] * 3
+        assert [future.result(LIMIT_S) for future in waiting] == [own] * 3
     assert own == merge_as_secure_sum(FACTS)
     assert own.examples == 15 and own.inputs is not None
     assert own.inputs.mean == pytest.approx(merge_facts(FACTS).mean)
@@ -359,7 +361,7 @@ def test_a_device_that_starts_again_meanwhile_changes_nothing(pool: ThreadPoolEx
         own = sum_masked_statistics(server, NAMES, heard, LIMIT_S)
         publish_facts(server, own)
         assert own == merge_as_secure_sum(FACTS)
-        assert [one.result(LIMIT_S) for one in first] == [own] * 4
+        assert [future.result(LIMIT_S) for future in first] == [own] * 4
 
 
 def test_the_statistics_of_only_two_devices_are_not_added(pool: ThreadPoolExecutor) -> None:
@@ -372,8 +374,8 @@ def test_the_statistics_of_only_two_devices_are_not_added(pool: ThreadPoolExecut
         server.request_masked_statistics(
             heard, pb.Sum(id=b"1", voters=voters, facts=FACTS["pi-1"].to_bytes())
         )
-        for one in waiting:
+        for future in waiting:
             with pytest.raises(
                 RunFailed, match="a sum that could reveal the data statistics of pi-"
             ):
-                one.result(LIMIT_S)
+                future.result(LIMIT_S)

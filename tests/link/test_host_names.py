@@ -29,7 +29,9 @@ def hosts(monkeypatch):
         if host.endswith((".local", ".test")) and host not in known:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         addresses = known.get(host, [host])
-        return [entry for one in addresses for entry in getaddrinfo(one, *arguments, **options)]
+        return [
+            entry for address in addresses for entry in getaddrinfo(address, *arguments, **options)
+        ]
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     return known

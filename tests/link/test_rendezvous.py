@@ -23,7 +23,9 @@ def entry(name: str, token: str = TOKEN, subtree: str = "") -> pb.Entry:
 def entering(
     pool: ThreadPoolExecutor, rendezvous: RendezvousServer, *entries: pb.Entry
 ) -> list[Future[pb.Place]]:
-    return [pool.submit(register_at_parent, rendezvous.address, one, LIMIT_S) for one in entries]
+    return [
+        pool.submit(register_at_parent, rendezvous.address, entry, LIMIT_S) for entry in entries
+    ]
 
 
 def test_all_get_the_configuration_when_all_have_registered(pool: ThreadPoolExecutor) -> None:
@@ -31,11 +33,14 @@ def test_all_get_the_configuration_when_all_have_registered(pool: ThreadPoolExec
         waiting = entering(pool, rendezvous, entry("west"), entry("east", TOKEN, "{}"))
         found = rendezvous.wait_for_entries(lambda: 2, LIMIT_S)
         assert found is not None
-        assert [(one.name, one.subtree) for one in found] == [("east", "{}"), ("west", "")]
-        assert not any(one.done() for one in waiting)
+        assert [(registration.name, registration.subtree) for registration in found] == [
+            ("east", "{}"),
+            ("west", ""),
+        ]
+        assert not any(future.done() for future in waiting)
         rendezvous.publish_config("seed: 7")
-        places = [one.result(LIMIT_S) for one in waiting]
-        assert [(one.name, one.config) for one in places] == [
+        places = [future.result(LIMIT_S) for future in waiting]
+        assert [(place.name, place.config) for place in places] == [
             ("west", "seed: 7"),
             ("east", "seed: 7"),
         ]

@@ -50,7 +50,7 @@ def _logs(folder: Path) -> None:
 
 
 def _history(file: Path) -> None:
-    """An export of Home Assistant: all readings of one sensor, and then those of the next."""
+    """An export of Home Assistant: all readings of one sensor, then all readings of the next."""
     lines = ["entity_id,state,last_changed"]
     for sensor, values in zip(("heat", "soil"), _draw(file).normal(20, 3, (2, 60)), strict=True):
         for minute, value in enumerate(values):

@@ -25,7 +25,7 @@ class Block:
     Attributes:
         kind: its language; without one, it has commands.
         text: what it shows.
-        marks: those of the comment above it, each with what follows its colon.
+        marks: the marks of the comment above it, each with what follows its colon.
         line: the number of its first line.
     """
 

@@ -14,7 +14,7 @@ from tests.unit.conftest import Run, hierfl, quiet  # noqa: F401
 AS_TYPED = [pytest.mark.slow(cases=None), pytest.mark.system, pytest.mark.timeout(3600)]
 
 SHORTENED = [page for page in MANUAL if not page.stem.startswith("tutorial-")]
-"""A tutorial's output is that of whole runs, so it is only followed as it is typed."""
+"""A tutorial's output comes from whole runs, so it is only followed as it is typed."""
 
 
 def name_page(page: Path) -> str:

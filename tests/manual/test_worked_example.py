@@ -1,4 +1,4 @@
-"""The numbers at the top of algorithms.md are those of hierfl's arithmetic."""
+"""The numbers at the top of algorithms.md follow from hierfl's arithmetic."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Prints the public names with their arguments: those of earlier releases, and of unreleased.txt.
+"""Prints the public names with their arguments, for earlier releases and for unreleased.txt.
 
 For a release: `python tests/released/documented.py > tests/released/COMMIT/names.txt`. The first
 two releases have the lines that this program adds in a file of their own, documented.txt.

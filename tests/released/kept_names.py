@@ -32,16 +32,20 @@ def can_be_called(value: object, arguments: list[str]) -> bool:
         arguments = [
             re.sub(r"\w+", lambda key: find_field_name(key[0], fields), a) for a in arguments
         ]
-    placed = [one.rstrip("=") for one in arguments[: arguments.index("*")]]
+    placed = [argument.rstrip("=") for argument in arguments[: arguments.index("*")]]
     try:
-        signature.bind(**{one: None for one in arguments if one[-1] not in "=*"})
-        signature.bind_partial(**{one.rstrip("="): None for one in arguments if one != "*"})
+        signature.bind(**{argument: None for argument in arguments if argument[-1] not in "=*"})
+        signature.bind_partial(
+            **{argument.rstrip("="): None for argument in arguments if argument != "*"}
+        )
         bound = signature.bind_partial(*placed).arguments
     except TypeError:
         return False
     moved = [former for present, former in bound.items() if present != former]
     return all(  # a position may get a new name, if its former one is still taken as a keyword
-        one.kind is one.KEYWORD_ONLY for one in signature.parameters.values() if one.name in moved
+        parameter.kind is parameter.KEYWORD_ONLY
+        for parameter in signature.parameters.values()
+        if parameter.name in moved
     )
 
 

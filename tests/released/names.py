@@ -1,6 +1,6 @@
 """Finds the names that users can reach, of which documented.py prints the public ones.
 
-They are those of `__all__`, those that the manual and the examples use, and the classes that these
+They are the names in `__all__`, the names in the manual and examples, and the classes that these
 take and return. A line has a name and its arguments; `=` marks those that have a default.
 """
 
@@ -21,17 +21,17 @@ import hierfl
 
 
 def bases(kind: type) -> list[type]:
-    return [one for one in kind.__mro__ if one.__module__.startswith("hierfl")]
+    return [base for base in kind.__mro__ if base.__module__.startswith("hierfl")]
 
 
 @cache
 def attributes(kind: type) -> set[str]:
     """Return the public attributes of a class and of its objects."""
     found = set()
-    for one in bases(kind):
-        found |= {*vars(one), *inspect.get_annotations(one)}
+    for base in bases(kind):
+        found |= {*vars(base), *inspect.get_annotations(base)}
         with suppress(OSError):  # a generated class
-            for targets in re.findall(r"(?m)^ +(self\..*?)(?:: .*)? = ", inspect.getsource(one)):
+            for targets in re.findall(r"(?m)^ +(self\..*?)(?:: .*)? = ", inspect.getsource(base)):
                 found |= {*re.findall(r"(?:^|, )self\.(\w+)", targets)}
     return {name for name in found if not name.startswith("_")}
 
@@ -49,7 +49,10 @@ def arguments(value: object) -> list[str]:
         found = inspect.signature(value).parameters.values()
     except (TypeError, ValueError):  # no function, or a class of Python's own
         return []
-    words = [(one.kind, one.name + "=" * (one.default is not one.empty)) for one in found]
+    words = [
+        (parameter.kind, parameter.name + "=" * (parameter.default is not parameter.empty))
+        for parameter in found
+    ]
     placed = [word for kind, word in words if kind < inspect.Parameter.VAR_POSITIONAL]
     return [*placed, "*", *(word for kind, word in words if kind is inspect.Parameter.KEYWORD_ONLY)]
 
@@ -58,8 +61,8 @@ def classes_of(value: object) -> Iterator[str]:
     """Yield the names of our classes in the annotations of a function or a class."""
     owners = [value]
     if inspect.isclass(value):
-        members = [vars(one)[n] for one in bases(value) for n in vars(one) if n[0] != "_"]
-        owners = [*bases(value), *(getattr(one, "fget", one) for one in members)]
+        members = [vars(base)[n] for base in bases(value) for n in vars(base) if n[0] != "_"]
+        owners = [*bases(value), *(getattr(member, "fget", member) for member in members)]
     for owner in owners:
         if inspect.isfunction(owner) or inspect.isclass(owner):
             hints = [hint for n, hint in inspect.get_annotations(owner).items() if n[0] != "_"]
@@ -70,7 +73,11 @@ def classes_of(value: object) -> Iterator[str]:
 
 
 def list_exported_names() -> Iterator[str]:
-    packages = [one.name for one in pkgutil.walk_packages(hierfl.__path__, "hierfl.") if one.ispkg]
+    packages = [
+        module_info.name
+        for module_info in pkgutil.walk_packages(hierfl.__path__, "hierfl.")
+        if module_info.ispkg
+    ]
     for package in ["hierfl", *packages]:
         yield from (f"{package}.{n}" for n in getattr(pkgutil.resolve_name(package), "__all__", ()))
 

@@ -39,13 +39,13 @@ def train_model(model, server_round, context):
     rng = np.random.default_rng([server_round, context.node_config["partition-id"]])
     *floats, count = model
     return [
-        *(one + rng.normal(0, 0.01, one.shape).astype("f4") for one in floats),
+        *(array + rng.normal(0, 0.01, array.shape).astype("f4") for array in floats),
         np.array(count + 1),
     ]
 
 
 def observe_model(server_round, model):
-    note("models", server_round, zlib.crc32(b"".join(one.tobytes() for one in model)))
+    note("models", server_round, zlib.crc32(b"".join(array.tobytes() for array in model)))
     if server_round == ROUNDS - 1 and Path("power-cut").exists():
         Path("power-cut").unlink()
         os.kill(os.getpid(), signal.SIGKILL)

@@ -21,7 +21,7 @@ def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 
 def run_python(*arguments: str, cwd: Path, release: Release | None = None) -> None:
-    """Run Python with the present hierfl, or with that of a release."""
+    """Run Python with the present hierfl, or with the hierfl of a release."""
     environment = dict(os.environ)
     if release is not None:
         environment["PYTHONPATH"] = str(release.source)

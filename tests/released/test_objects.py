@@ -20,8 +20,8 @@ def check_objects(release: Path) -> int:
     objects = pickle.loads((release / "objects.pickle").read_bytes())
     for name, (stored, use, expected) in objects.items():
         close = [pytest.approx(x, 1e-4, 1e-5) if isinstance(x, float) else x for x in expected]
-        for one in (stored, pickle.loads(pickle.dumps(stored))):
-            found = eval(use, {"torch": torch, "it": one})
+        for candidate in (stored, pickle.loads(pickle.dumps(stored))):
+            found = eval(use, {"torch": torch, "it": candidate})
             assert found == close, (release.name, name, found)
     return len(objects)
 

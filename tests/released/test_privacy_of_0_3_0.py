@@ -56,7 +56,7 @@ def test_an_interrupted_run_ends_with_its_own_noise(earlier: dict[str, str]) -> 
     with started(*CLOUD) as cloud:
         assert f"start it with --set privacy.noise_multiplier={noise}" in hierfl(*EDGE).stderr
         advice = cloud.stderr.readline() + cloud.stderr.readline()
-        options = [f"--set={one}" for one in re.findall(r"--set (\S+)", advice)]
+        options = [f"--set={override}" for override in re.findall(r"--set (\S+)", advice)]
         with started(*EDGE, *options), started(*DEVICES, *options):
             assert cloud.wait(3 * LIMIT_S) == 0
     spent = summary(Path("run"))["privacy"]

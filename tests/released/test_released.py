@@ -29,9 +29,10 @@ QUICK_PROGRAM = HERE / "01ac878/07-stored-run"
     "program",
     [
         pytest.param(
-            one, marks=pytest.mark.medium if one == QUICK_PROGRAM else pytest.mark.slow(cases=None)
+            program,
+            marks=pytest.mark.medium if program == QUICK_PROGRAM else pytest.mark.slow(cases=None),
         )
-        for one in PROGRAMS
+        for program in PROGRAMS
     ],
     ids=lambda path: f"{path.parent.name}/{path.name}",
 )

@@ -21,7 +21,7 @@ RUNS = [
     for run in sorted(Path(__file__).parent.glob("*/*/interrupted"))
     if read_stored_config(run).get("format", 1) < RUN_FORMAT_VERSION
 ]
-"""The interrupted runs whose nodes need options: those of earlier formats."""
+"""The interrupted runs whose nodes need options: the runs of earlier formats."""
 
 LIMIT_S = 300
 

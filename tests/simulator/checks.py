@@ -261,7 +261,7 @@ class Referee:
             is_lost = not (self._is_healthy(other) and can_talk(other, parent))
             if other != edge and not self._machines[other].crash_loops:
                 devices = tree.clusters.get(other, ())
-                yield from (one for one in devices if is_lost or not can_talk(one, other))
+                yield from (device for device in devices if is_lost or not can_talk(device, other))
 
     def _count_required(self, parent: str) -> int:
         config = self._config
@@ -312,7 +312,9 @@ class Referee:
             return is_done or quiet_s > END_BOUND_S
         if not finished and self._cloud.exit_code is None:
             return quiet_s > 2 * PROGRESS_BOUND_S  # a single run waits for its quorum without limit
-        running = [name for name, one in self._machines.items() if not self._is_at_rest(one)]
+        running = [
+            name for name, machine in self._machines.items() if not self._is_at_rest(machine)
+        ]
         if running and quiet_s > 4 * END_BOUND_S:
             raise Violation(f"end: {', '.join(running)} still run")
         return not running

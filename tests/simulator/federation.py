@@ -36,7 +36,7 @@ class Machine:
         folder: --state or --out.
         former_folders: the cloud's --out before each new run.
         process: the node's running process.
-        exit_code: that of its last process; None if it runs, is starting or was killed.
+        exit_code: the exit code of its last process; None if it runs, is starting or was killed.
         error: the message with which it has failed.
         outages: the number of faults that keep the node from being started.
         crash_loops: the number of faults that kill the node whenever it works on a round.

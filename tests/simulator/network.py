@@ -122,9 +122,9 @@ class Network:
         silent = self.silent.get
         return bool(self.cuts.get((sender, receiver)) or silent(sender) or silent(receiver))
 
-    def can_talk(self, one: str, other: str) -> bool:
+    def can_talk(self, first_node: str, second_node: str) -> bool:
         """Return whether packets pass in both directions."""
-        return not (self.is_cut(one, other) or self.is_cut(other, one))
+        return not (self.is_cut(first_node, second_node) or self.is_cut(second_node, first_node))
 
     def apply_changes(self) -> None:
         """Let all connections notice a change of `cuts` or `silent`."""

@@ -75,6 +75,8 @@ def _find_defect(folder: Path, is_adapted: bool) -> str:
         tensors = json.loads(weights[8:start])
     except (OSError, ValueError):
         return "a file is missing or damaged"
-    if start + max(one.get("data_offsets", [0])[-1] for one in tensors.values()) != len(weights):
+    if start + max(
+        header_entry.get("data_offsets", [0])[-1] for header_entry in tensors.values()
+    ) != len(weights):
         return "its weights are cut off"
     return "it is not adapted" if is_adapted and ADAPTATION_KEY not in description else ""

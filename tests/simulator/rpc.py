@@ -311,7 +311,9 @@ class ServerCall:
             self.endpoint.close()
 
     async def _call_handler(self, method: str) -> None:
-        handlers = (each.service(SimpleNamespace(method=method)) for each in self._server.services)
+        handlers = (
+            service.service(SimpleNamespace(method=method)) for service in self._server.services
+        )
         handler = next(filter(None, handlers), None)
         if handler is None:
             raise Status(StatusCode.UNIMPLEMENTED, "Method not found!")

@@ -42,7 +42,7 @@ class Thread(greenlet):
 
     process: Process
     loop: asyncio.AbstractEventLoop | None = None
-    ticket = 0  # tells the timer of the present wait from those of earlier waits
+    ticket = 0  # tells the timer of the present wait from the timers of earlier waits
     is_blocked = False
 
 

@@ -57,7 +57,7 @@ class Schedule:
         must_vote: the devices that must count in the last round.
         must_replay: whether `replay` must give the hash, even after a warning.
         must_keep_hash: whether the final model must be the same as without the faults.
-        rounds: those of each run.
+        rounds: the number of rounds in each run.
         nights: the number of runs, with `repeat`.
         step_s: the time that a device needs for a ballot.
         sync_s: the time that an fsync takes, by node; none at other nodes.
@@ -388,7 +388,7 @@ NAMED_SCHEDULES = {
     ),
     "empty-edge-keeps-a-lost-regions-model": Schedule(
         _REGION,
-        [*_REGION_LOSES_DISK, *(Fault("kill", one, 50, 1, 0.5) for one in ("w1", "w2"))],
+        [*_REGION_LOSES_DISK, *(Fault("kill", node, 50, 1, 0.5) for node in ("w1", "w2"))],
         must_finish=("west", "w1"),
     ),
     "edge-loses-its-uplink-in-enrolment": Schedule(
@@ -437,7 +437,7 @@ NAMED_SCHEDULES = {
         {"edges": [_SMALL_REGION]},
         # The edge's query is open when the region reaches the cloud.
         [
-            *(Fault("kill", one, 1, after_round=1) for one in ("region", "east")),
+            *(Fault("kill", node, 1, after_round=1) for node in ("region", "east")),
             Fault("pause", "cloud", 4, after_round=1, delay_s=0.5),
         ],
         must_finish=("e1",),

@@ -148,4 +148,6 @@ def find_gateway(site: Site) -> psutil.Process:
     children = psutil.Process().children(recursive=True)
     words = {"--gateway", str(site.topology)}
     # A killed board that nobody has waited for has no command line.
-    return next(one for one in children if words <= {*(one.as_dict(["cmdline"])["cmdline"] or ())})
+    return next(
+        child for child in children if words <= {*(child.as_dict(["cmdline"])["cmdline"] or ())}
+    )

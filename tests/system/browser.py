@@ -149,7 +149,7 @@ def chromium() -> Iterator[Tab]:
             line = next(line for line in browser.stderr if "DevTools listening on" in line)
             port = re.findall(r":(\d+)/", line)[0]
             with urllib.request.urlopen(f"http://127.0.0.1:{port}/json", timeout=LIMIT_S) as tabs:
-                tab = next(one for one in json.load(tabs) if one["type"] == "page")
+                tab = next(target for target in json.load(tabs) if target["type"] == "page")
             # With a limited queue, events that nobody reads would hold up the answers to pings.
             with client.connect(
                 tab["webSocketDebuggerUrl"], max_size=None, max_queue=None

@@ -74,7 +74,7 @@ class Engine:
 
     Attributes:
         program: its command.
-        compose: that of Compose.
+        compose: the command of Compose.
     """
 
     program: str
@@ -252,7 +252,9 @@ class Project:
 
 
 def with_engines(*engines):
-    return pytest.mark.parametrize("engine", engines, ids=lambda one: one.compose, indirect=True)
+    return pytest.mark.parametrize(
+        "engine", engines, ids=lambda engine: engine.compose, indirect=True
+    )
 
 
 def has_docker_firewall_rules():

@@ -38,7 +38,9 @@ def write_table(
     rows = [[*columns, "state"]]
     for row in range(60):
         number = row % len(classes)
-        rows.append([*(str(number + row * ord(one) % 61 / 99) for one in columns), classes[number]])
+        rows.append(
+            [*(str(number + row * ord(column) % 61 / 99) for column in columns), classes[number]]
+        )
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "rows.csv").write_text("".join(",".join(row) + "\n" for row in rows))
 

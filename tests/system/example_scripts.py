@@ -74,5 +74,5 @@ def compute_plain_loss():
     sizes = [len(client.y) for client in clients]
     (model,) = clients[0].get_parameters({})
     for _ in range(20):
-        model = np.average([one.fit([model.copy()], {})[0][0] for one in clients], 0, sizes)
-    return np.average([one.evaluate([model], {})[0] for one in clients], 0, sizes)
+        model = np.average([client.fit([model.copy()], {})[0][0] for client in clients], 0, sizes)
+    return np.average([client.evaluate([model], {})[0] for client in clients], 0, sizes)

@@ -51,9 +51,9 @@ class Cable:
 
     def cut(self):
         self._is_cut = True
-        for one in self._sockets:
+        for connection in self._sockets:
             with suppress(OSError):
-                one.shutdown(socket.SHUT_RDWR)
+                connection.shutdown(socket.SHUT_RDWR)
 
     def mend(self):
         self._is_cut = False
@@ -62,8 +62,8 @@ class Cable:
         self.cut()
         with suppress(OSError):
             self._server.shutdown(socket.SHUT_RDWR)
-        for one in (self._server, *self._sockets):
-            one.close()
+        for open_socket in (self._server, *self._sockets):
+            open_socket.close()
 
     def _accept(self):
         while True:
@@ -208,7 +208,11 @@ class Site:
 
     def list_moves(self, device):
         events = self.read_lines("events.jsonl")
-        return [one["what"] for one in events if one["node"] == device and "moved" in one["what"]]
+        return [
+            event["what"]
+            for event in events
+            if event["node"] == device and "moved" in event["what"]
+        ]
 
 
 @contextmanager

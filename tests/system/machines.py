@@ -207,7 +207,7 @@ class Lab(ExitStack):
         _ip("-n", self._netns, "address", "add", f"{address}/24", "dev", "lab")
         route = f"{address}:{port}:{machine.address}:{port}"
         # Through another machine, so that the route outlasts a reboot of this one.
-        other = next(one for one in self.machines.values() if one is not machine)
+        other = next(candidate for candidate in self.machines.values() if candidate is not machine)
         ssh = ["ssh", "-q", "-F", str(self.ssh_config), "-i", str(self.key), "-p", str(PORT)]
         ssh += ["-L", route, other.address, "echo; cat"]
         process = subprocess.Popen(

@@ -197,7 +197,7 @@ def kill_tree(top):
 def measure_memory(*tops):
     """Return the private bytes of some processes and their children."""
     total = 0
-    for process in (one for top in tops for one in list_tree(top)):
+    for process in (member for top in tops for member in list_tree(top)):
         with suppress(psutil.NoSuchProcess):
             memory = process.memory_info()
             total += memory.rss - memory.shared

@@ -51,7 +51,7 @@ def query(message, context):
 
 class Filtering(strategy.FedAvg):
     def aggregate_train(self, server_round, replies):
-        kept = [one for one in replies if not one.content["note"]["is_faulty"]]
+        kept = [reply for reply in replies if not reply.content["note"]["is_faulty"]]
         return super().aggregate_train(server_round, kept)
 
 

@@ -2,7 +2,7 @@
 
 POINT is MODULE:NAME@N:before or :after: at the Nth call of that function, before it or after it,
 this process sends SIGKILL to the node VICTIM, which may be itself, of the run in OUT, unless the
-file OUT/sabotaged is there, which it makes. ARGUMENTS are those of `hierfl`.
+file OUT/sabotaged is there, which it makes. ARGUMENTS are passed to `hierfl`.
 For several kills, POINT and VICTIM are lists with commas, and the later files have a number.
 """
 

@@ -39,8 +39,8 @@ def assert_equal(ours: Any, theirs: Any, rel: float = 1e-4) -> None:
             assert_equal(ours[key], value, rel)
     elif isinstance(theirs, list):
         assert len(ours) == len(theirs)
-        for one, other in zip(ours, theirs, strict=True):
-            assert_equal(one, other, rel)
+        for our_array, their_array in zip(ours, theirs, strict=True):
+            assert_equal(our_array, their_array, rel)
     elif isinstance(theirs, str):
         assert ours == theirs
     else:

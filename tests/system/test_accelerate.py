@@ -65,7 +65,7 @@ def test_nodes_get_the_same_context_as_under_flower(tmp_path: Path) -> None:
     lines = [line for line in log.read_text().splitlines() if "it was asked" in line]
     assert [line.partition(" asked")[2] for line in lines] == ["", " a lot"] * 2
     own = (tmp_path / "own.log").read_text().splitlines()
-    assert own.count("done") == 2  # by the logger's own handler, and by that of the root
+    assert own.count("done") == 2  # by the logger's own handler, and by the root's handler
     assert not any("connected to" in line for line in own)  # hierfl's own lines are elsewhere
 
 
@@ -194,8 +194,8 @@ def test_wrong_arguments(arguments: list[str], words: list[str], tmp_path: Path)
     "app", [EXAMPLE, EXAMPLE.with_name("onebit-app")], ids=lambda app: app.name
 )
 def test_the_metrics_are_those_of_flowers_own_runtime(app: Path, tmp_path: Path) -> None:
-    """The tolerance is for sums: Flower adds models in the order of arrival, the link in that of
-    the nodes, and floats added in another order may differ in the last bits. With one bit,
+    """The tolerance is for sums: Flower adds models in the order of arrival, the link in the order
+    of the nodes, and floats added in another order may differ in the last bits. With one bit,
     both learn, but the first models are rounded at random, by ids that Flower draws for nodes."""
     ours, _ = run_app(app, 2, tmp_path, "num-server-rounds=3")
     results = tmp_path / "theirs.json"
@@ -213,4 +213,4 @@ def test_the_metrics_are_those_of_flowers_own_runtime(app: Path, tmp_path: Path)
         for number, metrics in theirs[phase].items():
             if app == EXAMPLE:
                 assert ours[phase][number] == pytest.approx(metrics, rel=1e-5)
-    assert min(each["evaluate"]["3"]["eval_acc"] for each in (ours, theirs)) > 0.75
+    assert min(result["evaluate"]["3"]["eval_acc"] for result in (ours, theirs)) > 0.75

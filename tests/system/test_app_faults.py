@@ -108,7 +108,7 @@ def finish(site, is_exact=True):
     for line, shares in zip(lines, json.loads(site.read("shares.json")), strict=True):
         there = [name not in line.get("absent", ()) for name in DEVICES]
         if is_exact:  # a device that counts twice has a larger share
-            assert shares == pytest.approx([one / sum(there) for one in there]), line
+            assert shares == pytest.approx([is_there / sum(there) for is_there in there]), line
     return lines
 
 

@@ -33,7 +33,10 @@ def hold(folder, *numbers):
 
 
 def wait_for_round(folder, number):
-    wait_until(lambda: all((folder / f"trained-{one}-{number}").exists() for one in (0, 1)), WAIT_S)
+    wait_until(
+        lambda: all((folder / f"trained-{partition}-{number}").exists() for partition in (0, 1)),
+        WAIT_S,
+    )
 
 
 def read_results(folder):
@@ -45,7 +48,10 @@ def train_without_flower():
     shared = personal_app.FIRST_SHARED
     heads = [personal_app.FIRST_HEAD] * 2
     for number in range(1, ROUNDS + 1):
-        steps = [personal_app.take_step(shared, heads[one], one, number) for one in (0, 1)]
+        steps = [
+            personal_app.take_step(shared, heads[partition], partition, number)
+            for partition in (0, 1)
+        ]
         shared = np.mean([layer for layer, _ in steps], axis=0)
         heads = [head for _, head in steps]
     return shared, heads
@@ -63,7 +69,7 @@ def test_personal_layers_end_with_the_same_bits_after_kills_and_ctrl_c(tmp_path)
     undisturbed = read_results(tmp_path)
     shared, heads = train_without_flower()
     np.testing.assert_allclose(undisturbed[0], shared)
-    np.testing.assert_allclose([one["head"] for one in undisturbed[1:]], heads)
+    np.testing.assert_allclose([node_state["head"] for node_state in undisturbed[1:]], heads)
     for file in [*tmp_path.glob("trained-*"), *tmp_path.glob("*.json")]:
         file.unlink()
 

@@ -147,7 +147,7 @@ def run_scripts(folder, server_module, edge=None, environment=ENVIRONMENT):
             start(*edge, f"--listen={parent}", f"--server={server}", env=environment)
         script = (sys.executable, "-c", CLIENT_SCRIPT, parent if edge else server)
         clients = [start(*script, index, stderr=subprocess.PIPE, text=True) for index in "01"]
-        return [(one.communicate(timeout=WAIT_S)[1], one.returncode) for one in clients]
+        return [(client.communicate(timeout=WAIT_S)[1], client.returncode) for client in clients]
 
 
 @each_case

@@ -148,7 +148,7 @@ class TableStrategy(flwr.server.strategy.FedAvg):
 
     def _note(self, step, results, failures):
         seen = self.seen[self.name]
-        statuses = [one for one in failures if not isinstance(one, BaseException)]
+        statuses = [failure for failure in failures if not isinstance(failure, BaseException)]
         seen[f"{step} exceptions", None] = len(failures) - len(statuses)
         for kind, pairs in ((step, results), (f"{step} failure", statuses)):
             seen.update({(kind, self.indices[proxy]): result for proxy, result in pairs})
@@ -190,7 +190,7 @@ def play_table(way, names=BEHAVIOURS, visible_clients=CLIENTS, **server_options)
             for index in range(CLIENTS)
         ]
         server.result(LIMIT_S)
-        errors = [type(error) for one in clients if (error := one.exception(LIMIT_S))]
+        errors = [type(error) for client in clients if (error := client.exception(LIMIT_S))]
     assert errors == [LookupError] * ("one raises" in seen)
     return seen
 
@@ -200,7 +200,7 @@ def describe(value):
     if is_dataclass(value):
         text = describe(vars(value))
     elif hasattr(value, "items"):
-        text = ", ".join(f"{key!r}: {describe(one)}" for key, one in sorted(value.items()))
+        text = ", ".join(f"{key!r}: {describe(member)}" for key, member in sorted(value.items()))
     elif isinstance(value, list):
         text = ", ".join(map(describe, value))
     else:
@@ -209,7 +209,11 @@ def describe(value):
 
 
 def select(seen, kind, without=()):
-    return [one for (name, index), one in seen.items() if name == kind and index not in without]
+    return [
+        observation
+        for (name, index), observation in seen.items()
+        if name == kind and index not in without
+    ]
 
 
 def assert_is_mean(found, values, results):
@@ -223,19 +227,19 @@ def assert_is_mean(found, values, results):
 
 def assert_stands_for(result, results):
     """Compare the result of a cluster with those that Flower delivers of its clients."""
-    assert describe(result.num_examples) == describe(sum(one.num_examples for one in results))
+    assert describe(result.num_examples) == describe(sum(result.num_examples for result in results))
     if isinstance(result, common.FitRes):
-        models = [common.parameters_to_ndarrays(one.parameters) for one in (result, *results)]
+        models = [common.parameters_to_ndarrays(result.parameters) for result in (result, *results)]
         for mean, *arrays in zip(*models, strict=True):
             assert_is_mean(mean, arrays, results)
     else:
         assert type(result.loss) is float
-        assert_is_mean(result.loss, [one.loss for one in results], results)
+        assert_is_mean(result.loss, [result.loss for result in results], results)
     assert type(result.metrics) is dict
-    assert result.metrics.keys() == {key for one in results for key in one.metrics}
+    assert result.metrics.keys() == {key for result in results for key in result.metrics}
     for key, found in result.metrics.items():
-        holders = [one for one in results if key in one.metrics]
-        values = [one.metrics[key] for one in holders]
+        holders = [result for result in results if key in result.metrics]
+        values = [result.metrics[key] for result in holders]
         if len(set(map(describe, values))) == 1:
             assert describe(found) == describe(values[0])
         else:
@@ -287,8 +291,10 @@ def test_edges_that_average_keep_the_weighted_mean(in_flower):
         expected = select(in_flower[name], "fit")
         assert len(results) == len(expected), name
         if not BEHAVIOURS[name].damaged:
-            weights = [one.num_examples for one in results]
-            models = [common.parameters_to_ndarrays(one.parameters) for one in results + expected]
+            weights = [result.num_examples for result in results]
+            models = [
+                common.parameters_to_ndarrays(result.parameters) for result in results + expected
+            ]
             for arrays in zip(*models, strict=True):
                 mean = np.average(arrays[: len(results)], 0, weights if any(weights) else None)
                 assert_is_mean(mean, arrays[len(results) :], expected)

@@ -68,7 +68,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 def check_node_table(site: Site) -> None:
-    """Assert that the board's rows are estimates, and that those of the Pi are measured."""
+    """Assert that the board's rows are estimates, and that the rows of the Pi are measured."""
     rows = read_node_table(site.out / "nodes.csv")
     board = [row for row in rows if row.node == "b-1"][-1]
     assert board.estimated == ("compute_s",) and board.bytes_up is None
@@ -150,7 +150,7 @@ def test_serial_ports_below_a_region_with_a_reboot(site: Site) -> None:
         last_weights = (site.home / name / hierfl_micro.MODEL_FILE).read_bytes()[-204:-4]
         assert last_weights in checkpoint.read_bytes()
     assert metrics(site.out)[-1]["r2"] > 0.2  # one of the two targets is noise: 0.5 at best
-    for descriptor in (one for pair in terminals for one in pair):
+    for descriptor in (end for pair in terminals for end in pair):
         os.close(descriptor)
 
 

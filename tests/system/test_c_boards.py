@@ -129,7 +129,7 @@ def read_weights(file: Path) -> bytes:
 
 
 def build_program(site: FirmwareSite, name: str) -> Path:
-    """Replace a board's folder by that of the C library, as the manual says."""
+    """Replace a board's folder by the folder of the C library, as the manual says."""
     folder = site.home / name
     folder.rename(site.home / f"{name}-python")
     done = hierfl("micro", site.topology, "--name", name, "--language", "c", "--out", folder)

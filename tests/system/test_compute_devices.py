@@ -44,7 +44,7 @@ def processor(request: pytest.FixtureRequest) -> str:
 def test_devices_share_a_compute_device_and_learn_the_same_after_a_kill(
     processor: str, algorithm: str, model: str, tmp_path: Path
 ) -> None:
-    """The hash is that of the run in one process: gradients have the same bits each time."""
+    """The hash is the same as in one process: gradients have the same bits each time."""
     chosen = [*SETS, f"device={processor}", f"algorithm.name={algorithm}", f"model={model}"]
     memory, out = tmp_path / "memory", tmp_path / "out"
     done = hierfl("run", *arguments([*chosen, "runtime=memory"]), "--out", str(memory))

@@ -638,7 +638,7 @@ def test_own_certificates_need_no_chown_and_can_be_revoked(project, tmp_path):
 
 @with_engines(DOCKER)
 def test_the_compose_file_of_the_last_release(project):
-    """Its nodes are those of the demo, so only the training is made short."""
+    """Its nodes are the nodes of the demo, so only the training is made short."""
     release = subprocess.run(
         ["git", "show", "373fd89:deploy/compose.yaml"], cwd=ROOT, capture_output=True, text=True
     )

@@ -31,15 +31,20 @@ def test_each_node_reports_what_it_costs(tmp_path: Path) -> None:
     def is_written() -> bool:
         lines = (out / "metrics.jsonl").read_text().splitlines()[:-1]
         told = [json.loads(line).get("node_costs", {}).get("nodes", {}) for line in lines]
-        timed = {name for one in told for name in one if {*one[name]} > {"answer_s", "gradient_s"}}
-        return {name for one in told for name in one} == NODES and len(timed) == 3
+        timed = {
+            name
+            for node_costs in told
+            for name in node_costs
+            if {*node_costs[name]} > {"answer_s", "gradient_s"}
+        }
+        return {name for node_costs in told for name in node_costs} == NODES and len(timed) == 3
 
     with started("run", str(file), "--out", str(out)) as run:
         line_with(run, "round ")
         wait_until(is_written)
         wait_until(lambda: "4.5 W (meter)" in hierfl("status", str(out)).stdout)
     used = [line["node_costs"] for line in metrics(out) if "joules" in line.get("node_costs", {})]
-    joules = [one["joules"] for one in used]
+    joules = [usage["joules"] for usage in used]
     assert joules == sorted(joules) and joules[-1] > 0
     assert (out / "logs" / "east.log").read_text().count("the meter of east has missed") == 1
     page = tmp_path / "report.html"

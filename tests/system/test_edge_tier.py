@@ -79,8 +79,8 @@ def test_an_edge_runs_its_rounds_with_its_strategy(tmp_path: Path) -> None:
         model = start
         for number in (1, 2):
             all_ = [trained(model, partition, number) for partition in partitions]
-            model = [np.median(np.stack(each), axis=0) for each in zip(*all_, strict=True)]
-        mean = [m + weights[edge] / 15 * each for m, each in zip(mean, model, strict=True)]
+            model = [np.median(np.stack(layers), axis=0) for layers in zip(*all_, strict=True)]
+        mean = [m + weights[edge] / 15 * layer for m, layer in zip(mean, model, strict=True)]
     assert_equal([*ours.values()], [m.tolist() for m in mean])
 
 
@@ -104,7 +104,7 @@ def test_fedavg_at_three_tiers_is_flat_fedavg(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["east", "east-1", "cloud"])
 def test_a_killed_node_repeats_its_round(name: str, tmp_path: Path) -> None:
-    """The NumPy app draws by partition and round: the result is that of an undisturbed run."""
+    """The NumPy app draws by partition and round: the result equals an undisturbed run's."""
     rounds, out = 60, tmp_path / "run"
     file = write_topology(tmp_path, rounds)
     done = hierfl("run", str(file), "--out", str(tmp_path / "calm"), cwd=tmp_path)

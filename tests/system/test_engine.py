@@ -206,9 +206,9 @@ def test_without_a_port_of_our_own_the_bits_are_the_same(tmp_path: Path) -> None
                 r"about 11 messages .* at least (\S+) s each, (\d+):(\d\d):(\d\d) in total", warning
             )
             assert figures is not None, warning
-            each, *clock = map(float, figures.groups())
-            assert each > 1
-            assert np.dot(clock, [3600, 60, 1]) == pytest.approx(11 * each, abs=2)
+            round_s, *clock = map(float, figures.groups())
+            assert round_s > 1
+            assert np.dot(clock, [3600, 60, 1]) == pytest.approx(11 * round_s, abs=2)
             seen(run, "model " + memory)
             run.wait(LIMIT_S)
         wait_until(lambda: "running" not in here.status("east") + here.status("west"))

@@ -49,7 +49,7 @@ def test_fedavg_with_a_region_is_flat_fedavg(tmp_path: Path) -> None:
             seen(run, "Strategy execution finished")
             run.wait(LIMIT_S)
         links = ("north", "east", "west", "south")
-        wait_until(lambda: all(here.status(each) == ["finished:completed"] for each in links))
+        wait_until(lambda: all(here.status(link) == ["finished:completed"] for link in links))
     assert_equal(json.loads(results.read_text()), flat)
 
 

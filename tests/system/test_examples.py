@@ -27,7 +27,7 @@ pytestmark = pytest.mark.system
 
 
 def made(name: str, folder: Path, data: str = "") -> Path:
-    """Return a copy of an example, with its data or those of another one."""
+    """Return a copy of an example, with its data or the data of another example."""
     here = folder / name
     shutil.copytree(EXAMPLES / name, here, ignore=shutil.ignore_patterns("data", "runs"))
     python(here, str(EXAMPLES / (data or name) / "make_data.py"))
@@ -141,7 +141,9 @@ def test_the_sensors_learn_again_with_the_rows_of_each_day(tmp_path: Path) -> No
     assert (here / "ten-days.png").read_bytes().startswith(b"\x89PNG")
     facts = [load_model(here / "runs/ten-days" / day).facts for day in "123"]
     # Of 864 rows a day, the held-out blocks and the gaps beside them are not trained on.
-    assert [one.examples for one in facts] == [666, 1332, 1728], "the data and the split are seeded"
+    assert [device_facts.examples for device_facts in facts] == [666, 1332, 1728], (
+        "the data and the split are seeded"
+    )
 
 
 @pytest.mark.slow

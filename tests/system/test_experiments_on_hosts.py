@@ -244,8 +244,10 @@ def test_a_sweep_of_eight_trials_survives_the_night_and_has_a_true_table(lab, tm
         names = [f"algorithm.lr={rate}-seed={seed}" for seed in (1, 2, 3, 4)]
         calm = [summary(tmp_path / "calm" / name) for name in names]
         hashes = [summary(tmp_path / "night" / name)["model_sha256"] for name in names]
-        assert hashes == [one["model_sha256"] for one in calm]
-        assert float(row["accuracy"]) == pytest.approx(np.mean([one["accuracy"] for one in calm]))
+        assert hashes == [calm_summary["model_sha256"] for calm_summary in calm]
+        assert float(row["accuracy"]) == pytest.approx(
+            np.mean([calm_summary["accuracy"] for calm_summary in calm])
+        )
         assert float(row["joules"]) == pytest.approx(5 * float(row["wall_s"]), rel=0.15)
 
 

@@ -94,7 +94,7 @@ def test_hierfl_run_goes_on_when_an_edge_is_killed(tmp_path: Path) -> None:
     parents = [row.parent for row in read_node_table(out / "nodes.csv") if row.node == "a"]
     assert (parents[0], parents[-1]) == ("east", "west")
     events = [json.loads(line) for line in (out / "events.jsonl").read_text().splitlines()]
-    assert [(one["node"], one["what"]) for one in events if "moved" in one["what"]] == [
+    assert [(event["node"], event["what"]) for event in events if "moved" in event["what"]] == [
         ("a", "has moved from east to west")
     ]
 

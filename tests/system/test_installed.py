@@ -33,7 +33,7 @@ for line in sys.stdin.read().splitlines():
             raise
 open("again.whl", "wb").write(build_running_wheel()[1])
 """
-"""Runs all commands in one process: most of their time is that of the imports."""
+"""Runs all commands in one process: most of their time is spent on imports."""
 
 
 def install(environment: Path) -> bytes:

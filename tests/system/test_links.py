@@ -155,5 +155,7 @@ def test_a_flower_script_moves_200_kb_each_way_over_every_link(tmp_path: Path) -
         server = network.start(HUB, "server", [sys.executable, "-c", SERVER, address])
         assert [process.wait(NIGHT_S) for process in (server, *clients)] == [0] * 6
         assert all(network.count_bytes(name) > 300_000 for name in LINKS)
-    (line,) = (one for one in (tmp_path / "server.log").read_text().splitlines() if one[:1] == "[")
+    (line,) = (
+        logged for logged in (tmp_path / "server.log").read_text().splitlines() if logged[:1] == "["
+    )
     assert json.loads(line) == pytest.approx([5, 0, 3, 3], abs=1e-5)

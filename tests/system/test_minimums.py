@@ -97,7 +97,12 @@ def test_a_killed_run_continues_from_its_model_with_another_device(tmp_path):
 
 def test_devices_are_sampled_among_those_that_are_left(tmp_path):
     tree = ["edges=[{name: east, devices: 4, min_devices: 1}]", "algorithm.participation=0.5"]
-    options = [*TREE, *(word for one in tree for word in ("--set", one)), "--out", str(tmp_path)]
+    options = [
+        *TREE,
+        *(word for override in tree for word in ("--set", override)),
+        "--out",
+        str(tmp_path),
+    ]
     with started("run", *options) as run:
         line_with(run, "accuracy")
         for victim in ("east-0", "east-1", "east-3"):

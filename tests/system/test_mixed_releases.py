@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 LIMIT_S = 300
 
 FORMER_SPLIT = "--set=data.split=shuffled"
-"""Makes nodes of this release hold out the same rows as those of earlier ones."""
+"""Makes nodes of this release hold out the same rows as nodes of earlier releases."""
 
 TOPOLOGY = """
 task: regression

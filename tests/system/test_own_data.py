@@ -188,10 +188,10 @@ def test_devices_evaluate_and_the_run_stops_at_its_target(data: Path, tmp_path: 
     assert last["accuracy"] >= 0.7 > lines["process"][-2]["accuracy"]
     assert last["worst"]["edge"] in ("east", "west")
     said = [summary(tmp_path / runtime) for runtime in lines]
-    for one in said:
-        assert one["rounds"] == last["round"] < 8
-        assert one["stopped"].startswith("accuracy has reached 0.7")
-        assert one["best"]["round"] == last["round"]
+    for run_summary in said:
+        assert run_summary["rounds"] == last["round"] < 8
+        assert run_summary["stopped"].startswith("accuracy has reached 0.7")
+        assert run_summary["best"]["round"] == last["round"]
     assert said[0]["model_sha256"] == said[1]["model_sha256"]
     best, model = (tmp_path / "process" / f"{n}.safetensors" for n in ("best", "model"))
     assert best.read_bytes() == model.read_bytes()

@@ -82,10 +82,16 @@ def test_each_name_is_readable(tab: Tab, tmp_path: Path, edges: list[Any], width
     for label in labels:
         assert label["text"] == label["name"] or label["name"] in LONG_NAMES
         assert label["left"] >= 0 and label["right"] <= width and label["pixels"] >= 11.5
-    for one, other in combinations(labels, 2):
-        share_columns = one["left"] < other["right"] and other["left"] < one["right"]
-        share_rows = one["top"] < other["bottom"] and other["top"] < one["bottom"]
-        assert not (share_columns and share_rows), (one, other)
+    for first_label, second_label in combinations(labels, 2):
+        share_columns = (
+            first_label["left"] < second_label["right"]
+            and second_label["left"] < first_label["right"]
+        )
+        share_rows = (
+            first_label["top"] < second_label["bottom"]
+            and second_label["top"] < first_label["bottom"]
+        )
+        assert not (share_columns and share_rows), (first_label, second_label)
 
 
 @pytest.mark.slow(cases=None)

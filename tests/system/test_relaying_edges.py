@@ -24,7 +24,7 @@ class DirectGrid:
 
     def push_messages(self, messages):
         self.replies = []
-        for message in sorted(messages, key=lambda one: one.metadata.dst_node_id):
+        for message in sorted(messages, key=lambda sent: sent.metadata.dst_node_id):
             set_message_id(message, uuid.uuid4().hex)
             node = message.metadata.dst_node_id
             context = Context(1, node, {"partition-id": node - 10}, RecordDict(), {})

@@ -70,8 +70,10 @@ def test_a_run_in_which_a_device_was_stopped(tmp_path: Path) -> None:
     run_with_a_pause(tmp_path, sets, "east-1", "east")
     east = record(tmp_path, "east")
     assert sorted(east) == [*range(1, 121)]
-    missed = [one for made in east.values() for one in made.voters_by_step.values() if one.absent]
-    assert "east-1" in {name for one in missed for name in one.absent}
+    missed = [
+        voters for made in east.values() for voters in made.voters_by_step.values() if voters.absent
+    ]
+    assert "east-1" in {name for voters in missed for name in voters.absent}
 
     again = hierfl("replay", str(tmp_path), timeout=180)
     assert again.returncode == 0, again.stdout + again.stderr

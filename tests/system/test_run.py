@@ -57,9 +57,9 @@ def test_processes_and_memory_give_the_same_bits_run_after_run(tmp_path: Path) -
         str(tmp_path / "again"),
     )
     assert again.returncode == 0, again.stderr
-    one, two, three = (summary(tmp_path / name) for name in (*runs, "again"))
-    assert one["model_sha256"] == two["model_sha256"] == three["model_sha256"]
-    assert one["bytes"] == two["bytes"] == three["bytes"]
+    first_run, second_run, third_run = (summary(tmp_path / name) for name in (*runs, "again"))
+    assert first_run["model_sha256"] == second_run["model_sha256"] == third_run["model_sha256"]
+    assert first_run["bytes"] == second_run["bytes"] == third_run["bytes"]
     _check_folder(tmp_path / "process")
 
 
@@ -80,13 +80,17 @@ def test_a_warm_start_with_a_few_devices_at_a_time_gives_the_same_bits_too(tmp_p
     for name, more in {"process": [], "memory": ["--set", "runtime=memory"]}.items():
         done = hierfl("run", *sets, *more, "--out", str(tmp_path / name))
         assert done.returncode == 0, done.stderr
-    one, two = (summary(tmp_path / name) for name in ("process", "memory"))
-    assert one["model_sha256"] == two["model_sha256"] != summary(tmp_path / "first")["model_sha256"]
-    assert one["bytes"] == two["bytes"]
+    process_run, memory_run = (summary(tmp_path / name) for name in ("process", "memory"))
+    assert (
+        process_run["model_sha256"]
+        == memory_run["model_sha256"]
+        != summary(tmp_path / "first")["model_sha256"]
+    )
+    assert process_run["bytes"] == memory_run["bytes"]
     # Four of six devices voted in each round; all six were brought to each of the four bases.
-    whole = [4 * one["parameters"] * 6, summary(tmp_path / "first")["bytes"]["device_up"]]
-    assert one["bytes"]["device_up"] == whole[1] / 2 * 3 * 4 / 6
-    assert one["bytes"]["device_down"] > whole[0]
+    whole = [4 * process_run["parameters"] * 6, summary(tmp_path / "first")["bytes"]["device_up"]]
+    assert process_run["bytes"]["device_up"] == whole[1] / 2 * 3 * 4 / 6
+    assert process_run["bytes"]["device_down"] > whole[0]
 
 
 def _check_folder(out: Path) -> None:

@@ -33,7 +33,7 @@ def config(folder: Path, *, asks: bool = True) -> dict[str, Any]:
 
 
 def found(folder: Path) -> dict[str, Any]:
-    """Return what the ServerApp has seen, and each node; all ids are those of one node."""
+    """Return what the ServerApp has seen, and each node; all ids belong to one node."""
     nodes = [json.loads((folder / f"{number}.json").read_text()) for number in range(NODES)]
     ids = [node.pop("ids") for node in nodes]
     assert all(addressed == own for addressed, own in ids)

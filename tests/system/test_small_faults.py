@@ -175,7 +175,7 @@ def test_a_child_without_tls_learns_that_its_parent_uses_tls(tmp_path: Path) -> 
 def test_links_do_not_use_the_environment_s_proxies(tmp_path: Path) -> None:
     nowhere = "http://127.0.0.1:9"
     names = ("http_proxy", "https_proxy", "grpc_proxy", "all_proxy")
-    proxies = {name: nowhere for each in names for name in (each, each.upper())}
+    proxies = {name: nowhere for variable in names for name in (variable, variable.upper())}
     short = [*TINY, "--set", "algorithm.rounds=2", "--out", str(tmp_path / "run")]
     done = subprocess.run(
         command("run", *short),

@@ -51,7 +51,9 @@ class Garden:
             own = FIVE[:4] if name == "pi-1" else [name]
             role = {"cloud": "cloud", "house": "edge"}.get(name, "device")
             options = [f"--set={text}" for text in self._sets]
-            options += ["--out=runs"] if role == "cloud" else [f"--name={one}" for one in own]
+            options += (
+                ["--out=runs"] if role == "cloud" else [f"--name={node_name}" for node_name in own]
+            )
             with (self.folder / f"{name}.log").open("ab") as log:
                 self.running[name] = subprocess.Popen(
                     command(role, str(EXAMPLE / "topology.yaml"), *options),

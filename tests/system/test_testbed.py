@@ -276,22 +276,22 @@ with build_testbed(load_config(None), Path(sys.argv[1])):
 
 @pytest.mark.slow
 def test_the_next_start_removes_leftovers_of_a_killed_launcher(tmp_path: Path) -> None:
-    one, two = tmp_path / "one", tmp_path / "two"
+    first_folder, second_folder = tmp_path / "one", tmp_path / "two"
     long = [*TINY, *TREE, "--set", "algorithm.rounds=100000"]
-    with build(load_config(None, TREE[1:]), two):
-        with started("run", *long, *NETNS, "--out", str(one)) as run:
+    with build(load_config(None, TREE[1:]), second_folder):
+        with started("run", *long, *NETNS, "--out", str(first_folder)) as run:
             line_with(run, "accuracy")
             for verb, done in (("cut", "cut"), ("restore", "restored")):
-                there = hierfl("testbed", verb, "east-0", "--run", str(one))
+                there = hierfl("testbed", verb, "east-0", "--run", str(first_folder))
                 assert there.stdout == f"east-0: link {done}\n", there.stderr
             with pytest.raises(ConfigError, match="several testbeds are running"):
                 set_link_state("down", "east-0", None)
-            left = nodes(one)
+            left = nodes(first_folder)
             run.kill()
             wait_gone(list(left))
         assert len(namespaces(run.pid)) == 7
         with pytest.raises(ConfigError, match="no testbed is running in"):
-            set_link_state("down", "east-0", one)
+            set_link_state("down", "east-0", first_folder)
         (REGISTRY_FOLDER / f"{run.pid}.json").write_text('{"run": ')  # a damaged record
         subprocess.run([sys.executable, "-c", START, str(tmp_path)], env=ENVIRONMENT, check=True)
         assert not namespaces(run.pid) and not (REGISTRY_FOLDER / f"{run.pid}.json").exists()

@@ -172,7 +172,7 @@ def test_thirty_nights(hierfl, tmp_path, monkeypatch):  # noqa: F811
             for pump in PUMPS:
                 threshold = read_run_info(site.get_model(pump))["threshold"]
                 assert site.read_predictions(pump)[-1]["threshold"] == threshold
-            site.wait(lambda: len(list_runs(site.runs)) <= 4)  # those kept, and that of the model
+            site.wait(lambda: len(list_runs(site.runs)) <= 4)  # the kept runs, and the model's run
             sizes[night] = measure_site(site)
             print(night, fault, json.dumps(sizes[night]), file=sys.__stderr__, flush=True)
             if night > 1 and fault in (None, "a torn line"):

@@ -11,7 +11,11 @@ from tests.system.example_scripts import ROOT, check_compose_commands, finish, s
 
 def test_the_requirements_are_the_dependencies_except_pytorch():
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    expected = [one for one in dependencies if Requirement(one).name not in TORCH_PACKAGES]
+    expected = [
+        dependency
+        for dependency in dependencies
+        if Requirement(dependency).name not in TORCH_PACKAGES
+    ]
     lines = (ROOT / "requirements-no-torch.txt").read_text().splitlines()
     assert [line for line in lines if not line.startswith("#")] == expected
     assert len(expected) == len(dependencies) - len(TORCH_PACKAGES)

@@ -71,7 +71,7 @@ class TwoInputTask(hierfl.Classification):
 
 
 def load_own_digits(node, is_skewed):
-    """Give a device a quarter of the digits; if skewed, mostly those of two or three classes."""
+    """Give a device a quarter of the digits; if skewed, mostly from two or three classes."""
     from sklearn.datasets import load_digits
 
     inputs, labels = load_digits(return_X_y=True)

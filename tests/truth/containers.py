@@ -51,7 +51,7 @@ def write_workbook(stem, table):
 
 
 def write_long_csv(stem, table):
-    """Write all readings of one sensor after those of the one before, as Home Assistant does."""
+    """Write all readings of one sensor before any of the next sensor, as Home Assistant does."""
     sensors = [name for name in table if name != "time"]
     readings = {
         "sensor": [name for name in sensors for _ in table[name]],

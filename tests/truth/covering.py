@@ -88,7 +88,7 @@ def _complete_case(
     name = rng.choice([*options])
 
     def count_new_pairs(value: str) -> int:
-        return sum(frozenset({(name, value), one}) in uncovered for one in partial.items())
+        return sum(frozenset({(name, value), choice}) in uncovered for choice in partial.items())
 
     values = rng.sample(options[name], len(options[name]))
     for value in sorted(values, key=count_new_pairs, reverse=True):

@@ -50,7 +50,7 @@ def make_switch(keys: dict[str, Any], needs_processes: bool = False) -> Feature:
 
 
 def make_choice(key: str, *values: str) -> Feature:
-    """Return a feature whose values are those of one key; `unset` leaves the key out."""
+    """Return a feature with the values of one key; `unset` leaves the key out."""
     return Feature({value: {} if value == "unset" else {key: value} for value in values})
 
 
@@ -287,11 +287,11 @@ def _derive_refusals() -> dict[Pair, str]:
         return choices
 
     return {
-        frozenset({one, other}): row.reason.replace("`", "")
+        frozenset({first_choice, second_choice}): row.reason.replace("`", "")
         for row in ALL_CONFLICTS
-        for other in list_choices(row.second)
-        for one in list_choices(row.first)
-        if one[0] != other[0]
+        for second_choice in list_choices(row.second)
+        for first_choice in list_choices(row.first)
+        if first_choice[0] != second_choice[0]
     }
 
 

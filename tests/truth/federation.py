@@ -80,11 +80,11 @@ class Trained:
         problem: its data.
         folder: the folder with the topology's data and runs.
         run: the last run.
-        model_path: what a user gives to `hierfl predict`: the run's folder, or that of all runs.
+        model_path: what a user gives to `hierfl predict`: the folder of the run, or of all runs.
         held_out: by device, the last rows of the samples that the last run held out.
-        trained_on: by device, those of the samples that this run or an earlier one trained on.
-        cloud_rows: those of the cloud's samples, if it has data.
-        shares: by device, those of its part of a partitioned data set in the last run.
+        trained_on: by device, the last rows of the samples that any run so far trained on.
+        cloud_rows: the last rows of the cloud's samples, if it has data.
+        shares: by device, the last rows of its part of a partitioned data set in the last run.
         answers: what `hierfl predict` has answered so far, by model and name of the log.
         input_files: the files that it was given, by problem and name of the log.
     """
@@ -304,7 +304,7 @@ def _run_processes(config: Config, out: Path, problem: Problem, launchers: Launc
         return [sum(line["quorum"].values()) for line in hierfl.load_run(out).metrics]
 
     resumes = problem.case["resume"] == "on"
-    # Otherwise, the number of voters in the cloud's metrics is not that of the devices present.
+    # Otherwise, the cloud's metrics do not count as many voters as there are devices present.
     all_vote = all(problem.case[key] == "off" for key in PARTIAL_VOTE_FEATURES)
     if resumes:
         with pytest.raises(RunFailed, match="cloud"):

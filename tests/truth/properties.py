@@ -111,7 +111,7 @@ def check_shares_are_as_configured(trained: Trained) -> None:
 
 
 def check_reported_metrics(trained: Trained) -> None:
-    """The reported metrics are those of scikit-learn for `predict` on the held-out samples."""
+    """The reported metrics equal scikit-learn's for `predict` on the held-out samples."""
     reported = _get_reported_metrics(trained)
     rows = _get_evaluated_rows(trained)
     problem = trained.problem
@@ -125,7 +125,7 @@ def check_reported_metrics(trained: Trained) -> None:
 def _check_error_in_new_units(
     trained: Trained, reported: dict[str, float], evaluated: RowsByNode
 ) -> None:
-    """A run compares both models in its own deviations; `predict` uses those of the older run.
+    """A run compares both models in its own deviations; `predict` uses the older run's deviations.
 
     Each input's error is thus multiplied by the ratio of two variances, and their mean by a
     factor between the least and the greatest ratio.

@@ -61,7 +61,9 @@ class Plant:
 
 def train(*settings, out="run"):
     usual = ["runtime=memory", "algorithm.rounds=3", "algorithm.edge_steps=5", "adapt=null"]
-    options = [f"--set={one}" for one in (*usual, "evaluate.false_alarms=0.05", *settings)]
+    options = [
+        f"--set={override}" for override in (*usual, "evaluate.false_alarms=0.05", *settings)
+    ]
     run_command("run", "p/topology.yaml", "--out", out, *options)
 
 

@@ -84,7 +84,7 @@ def test_markers_stay_on_the_device(tmp_path, failure):
     (tmp_path / failure).touch()
     sets = ["task=marked:Failing", "algorithm.rounds=4", "algorithm.edge_steps=2"]
     sets += ["evaluate.every=1", "adapt={steps: 4}"]
-    options = [f"--set={one}" for one in sets]
+    options = [f"--set={override}" for override in sets]
     result = hierfl("run", "topology.yaml", "--out", "run", *options, cwd=tmp_path)
     assert result.returncode == 0 or failure != "none", result.stderr
 

@@ -72,7 +72,7 @@ def test_the_last_check_does_not_keep_the_mode_of_another_nodes_evaluation(train
 def test_the_second_build_leaves_the_trained_model(trainer):
     trainer.model.weights[:] = 1
     trainer.check_state(is_final=True)
-    assert all((one == 1).all() for one in trainer.model.module.parameters())
+    assert all((parameter == 1).all() for parameter in trainer.model.module.parameters())
 
 
 def test_values_of_rare_samples_are_concatenated(tmp_path):

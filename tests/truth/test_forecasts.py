@@ -81,11 +81,13 @@ def test_metrics_baselines_and_times_are_those_of_a_plain_loop(hours, days):
     errors = []
     for row, answer in zip(rows, answers, strict=True):
         span = range(row + 1 - keys["data"]["window"], row + hours + 1)
-        if all(one in known for one in span) and not np.isnan(truth := log["y"][row + hours]):
+        if all(needed_row in known for needed_row in span) and not np.isnan(
+            truth := log["y"][row + hours]
+        ):
             earlier = row + hours - (24 if hours <= 24 else 48)
             errors.append(abs(np.array([answer, known[row], known[earlier]]) - truth))
     record = json.loads(Path("run/baseline.json").read_text())
-    maes = {one["rule"]: one["metrics"].get("mae") for one in record["baselines"]}
+    maes = {baseline["rule"]: baseline["metrics"].get("mae") for baseline in record["baselines"]}
     reported = [summary["mae"], maes["the last value"], maes[f"the value {days} earlier"]]
     assert reported == pytest.approx(np.mean(errors, 0), rel=1e-4)
 
@@ -151,7 +153,7 @@ def test_several_targets_of_alternating_series_are_evaluated_as_they_are_predict
     keys["data"]["dataset"]["csv"]["target"] = ["other", "y"]
     train(keys, rounds=3)
     model = hierfl.load_model("run", best=False)
-    errors = [model.predict(one)[31:-2] - np.c_[one["other"], one["y"]][33:] for one in tanks]
+    errors = [model.predict(tank)[31:-2] - np.c_[tank["other"], tank["y"]][33:] for tank in tanks]
     run_command("evaluate", "run", "--last", "--data", "data/pi-0")
     reported = float(re.findall(r"mae ([\d.]+)", capsys.readouterr().out)[-1])
     assert reported == pytest.approx(np.abs(errors).mean(), rel=1e-3)

@@ -92,7 +92,7 @@ def score_future(scenario: Scenario, model, seed: int, future: int) -> float:
 def test_the_reported_metric_holds_on_later_data(name, seed, tmp_path, caplog):
     scenario = SCENARIOS[name]
     summary = train_on_past(scenario, seed, tmp_path).summary
-    warnings = caplog.text  # those of `predict` come too late to count
+    warnings = caplog.text  # the warnings of `predict` come too late to count
     model = hierfl.load_model(tmp_path / "run")
     later = np.array([score_future(scenario, model, seed, future) for future in range(FUTURES)])
     if scenario.task == "classification":

@@ -126,7 +126,7 @@ def load_with_one_left_over(name="cloud", root=None):
     generator = torch.Generator().manual_seed(sum(name.encode()))
     parts = (torch.randn(count, 6, generator=generator) for count in (64, 161))
     sets = (TensorDataset(inputs, inputs[:, :3].argmax(1)) for inputs in parts)
-    return tuple(DataLoader(one, 16, drop_last=True) for one in sets)
+    return tuple(DataLoader(dataset, 16, drop_last=True) for dataset in sets)
 
 
 def load_same_with_one_left_over(root=None):

@@ -71,7 +71,7 @@ def decode_each_picture_once(monkeypatch):
 def clip_pictures_in_one_pass(monkeypatch):
     """Save minutes in the private cases with pictures, which draw over 100,000 samples.
 
-    hierfl clips the samples of any Dataset one by one, since a Dataset may mix those of a batch.
+    hierfl clips the samples of any Dataset one by one, since a Dataset may mix a batch's samples.
     Ours does not, so one pass gives the same sum.
     """
 
@@ -106,7 +106,10 @@ def check_properties(case, folder, launchers, with_onnx=properties.HAS_ONNX):
 
 @pytest.mark.parametrize(
     "case",
-    [pytest.param(one, marks=[pytest.mark.medium] * needs_processes(one)) for one in QUICK_CASES],
+    [
+        pytest.param(case, marks=[pytest.mark.medium] * needs_processes(case))
+        for case in QUICK_CASES
+    ],
     ids=describe_case,
 )
 def test_a_quick_case_has_the_properties_of_one_run(case, tmp_path, launchers):

@@ -59,7 +59,7 @@ def init(rows, *options, devices=3):
 
 
 def run(*sets):
-    options = [f"--set={one}" for one in ("runtime=memory", "adapt=null", *sets)]
+    options = [f"--set={override}" for override in ("runtime=memory", "adapt=null", *sets)]
     call_command("run", "p/topology.yaml", "--out", "run", *options)
     return hierfl.load_run("run")
 
@@ -170,7 +170,7 @@ def test_clipping_many_samples_at_once_gives_the_sum_of_single_gradients(balance
         parts = torch.autograd.grad(loss, [*module.parameters()])
         gradients.append(torch.cat([part.flatten() for part in parts]))
     clip = float(torch.stack(gradients).norm(dim=1).median())
-    expected = sum(one * min(1, clip / one.norm()) for one in gradients)
+    expected = sum(gradient * min(1, clip / gradient.norm()) for gradient in gradients)
     sum_clipped, _ = choose_clipping(trainer.task, trainer.model, trainer.samples)
     assert sum_clipped.__name__ == way
     found = sum_clipped(trainer.task, trainer.model, (inputs, labels), clip, torch.double)

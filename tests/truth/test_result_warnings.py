@@ -59,9 +59,9 @@ def test_a_devices_warning_reaches_every_reader(runtime, capsys):
         run = hierfl.run(make_topology(), runtime=runtime, out="run")
     line = check_stored("run", "the saved model gives other metrics")
     assert f"warning: {line}" in capsys.readouterr().out.partition("How good")[2]
-    issued = [one for one in caught if one.category is hierfl.ResultWarning]
-    assert [str(one.message) for one in issued] == [f"run: {line}" for line in run.warnings]
-    assert {one.filename for one in issued} == {__file__}
+    issued = [warning for warning in caught if warning.category is hierfl.ResultWarning]
+    assert [str(warning.message) for warning in issued] == [f"run: {line}" for line in run.warnings]
+    assert {warning.filename for warning in issued} == {__file__}
 
 
 @pytest.mark.medium
@@ -104,7 +104,7 @@ def test_a_comparison_issues_a_warning_of_its_runs_once():
         hierfl.compare(
             make_topology(), algorithms=["hier-signsgd"], seeds=[1, 2], out="runs", jobs=1
         )
-    (issued,) = [one for one in caught if "centre" in str(one.message)]
+    (issued,) = [warning for warning in caught if "centre" in str(warning.message)]
     assert issued.filename == __file__ and str(issued.message).count("runs/") == 2
 
 

@@ -9,7 +9,10 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("hierfl", "clients", "edge", "cloud", "deploy")
 ELSEWHERE = {"ABC", "Exception", "Generic", "NamedTuple", "Protocol", "object"}
-"""Bases from other packages that have no methods of ours; those of others are described there."""
+"""Bases from other packages that have no methods of ours.
+
+The methods of any other foreign base count as described in the package of that base.
+"""
 
 
 def classes() -> Iterator[tuple[Path, ast.ClassDef]]:

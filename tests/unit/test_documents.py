@@ -115,7 +115,7 @@ def test_every_algorithm_has_its_description_and_formula_and_every_codec_a_row()
     page = (ROOT / "docs" / "algorithms.md").read_text()
     sections = dict(re.findall(r"^### ([\w-]+)\n(.+?)(?=^##)", page, re.MULTILINE | re.DOTALL))
     for name, algorithm in BUILT_IN_ALGORITHMS.items():
-        description = (algorithm.__doc__ or "").partition("\n")[0]  # that of `hierfl list`
+        description = (algorithm.__doc__ or "").partition("\n")[0]  # as shown by `hierfl list`
         if name in sections:
             assert sections[name].startswith(f"\n{description}"), name
             assert "```math" in sections[name], name

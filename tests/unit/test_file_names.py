@@ -1,4 +1,4 @@
-"""File names are those of stored runs, and only `hierfl.file_names` spells them out."""
+"""File names match stored runs, and only `hierfl.file_names` spells them out."""
 
 from __future__ import annotations
 

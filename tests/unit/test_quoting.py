@@ -102,7 +102,7 @@ def assert_csv_has(file, text, count):
 
 
 def check_project(text):
-    """A column, a class, the project's folder and that of its data."""
+    """A column, a class, the project's folder and the folder of its data."""
     label, feature, unused = f"{text}1", f"2{text}", f"{text}3"
     columns = ColumnRoles([feature, label], {label: [text, "b"]}, {unused: text}, False, [], [])
     root = Path("/data", file_name(text))

@@ -34,7 +34,7 @@ def at(step: int, weight: float = 1.0) -> Step:
 def add(algorithm: Algorithm, round_: Any, ballots: list[bytes]) -> None:
     """Add ballots as `secure-sum` does."""
     planes = [np.stack(algorithm.integers(ballot)) for ballot in ballots]
-    total = sum(unpack_bit_planes(each, D, np.int64) for each in planes)
+    total = sum(unpack_bit_planes(ballot_planes, D, np.int64) for ballot_planes in planes)
     bits = algorithm.sum_bits(len(ballots))
     assert total.max() < 2**bits <= 256
     figures = np.sum([algorithm.figures(ballot) for ballot in ballots], axis=0)

@@ -45,7 +45,7 @@ def test_adam_has_its_own_default_rate_and_other_names_are_refused(name: str) ->
 
 
 def take_first_step(algorithm_type, **options) -> list[float]:
-    """Return the step for the gradient (4, -2) at the rate 0.5; that of Adam is (0.5, -0.5)."""
+    """Return the step for the gradient (4, -2) at the rate 0.5; Adam's step is (0.5, -0.5)."""
     algorithm = algorithm_type(Layout(("w",), ((2,),)), Settings(momentum=0, options=options))
     at = Step(0, "a", 1, 1, np.float32(0.5))
     step = algorithm.accumulate_local_step(algorithm.device_state(), np.float32([4, -2]), at)

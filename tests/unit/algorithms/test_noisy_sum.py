@@ -58,7 +58,7 @@ def test_a_sum_of_rounded_noise_reveals_no_more_than_a_gaussian(devices: int) ->
             for p, q in ((first, second), (second, first)):
                 there = (p > 1e-280) & (q > 1e-280)
                 ratio = np.log(p[there]) - np.log(q[there])
-                for order in (one for one in RENYI_ORDERS if one * shift < 40):
+                for order in (candidate for candidate in RENYI_ORDERS if candidate * shift < 40):
                     moment = np.logaddexp.reduce(order * ratio + np.log(q[there]))
                     gaussian = order * shift**2 / (2 * devices * LEVELS_PER_NOISE_STD**2)
                     assert moment / (order - 1) <= gaussian * (1 + 1e-6) + 1e-12
@@ -75,7 +75,7 @@ def test_the_sum_uses_the_minimum_number_of_bits() -> None:
     gradients = np.array([[3, -3, 0.5, -0.4, 11]] * 9 + [[-11, 11, 2, 0, 11]], np.float32)
     integers = np.rint(LEVELS_PER_NOISE_STD * gradients).astype(int).sum(axis=0)
     planes = [algorithm.integers(algorithm.ballot({}, g, AT)) for g in gradients]
-    sums = sum(unpack_bit_planes(np.stack(one), 5, np.int64) for one in planes)
+    sums = sum(unpack_bit_planes(np.stack(device_planes), 5, np.int64) for device_planes in planes)
     bits = algorithm.sum_bits(10)
     round_ = algorithm.edge_round(state := algorithm.edge_state(), [1] * 10)
     total = pack_bit_planes((sums % 2**bits).astype(np.uint32), bits)

@@ -23,7 +23,7 @@ Reply = Callable[[RecordDict], Any]
 
 
 def arrays(**given: Any) -> ArrayRecord:
-    return ArrayRecord({key: Array(np.asarray(each)) for key, each in given.items()})
+    return ArrayRecord({key: Array(np.asarray(values)) for key, values in given.items()})
 
 
 def good(value: float) -> RecordDict:

@@ -203,7 +203,10 @@ def test_a_restarted_cloud_takes_the_replies_from_its_journal(exchange, tmp_path
             with nodes.connect(app_grid(journal=journal)) as inner:
                 grid = CompressedGrid(inner, ModelCompressor("sign", "sign"))
                 rounds = [exchange(grid, train_messages(value)) for value in (1.0, 2.0)]
-        found = [[(n, w.tobytes()) for n, w in weights_by_node(one).items()] for one in rounds]
+        found = [
+            [(n, w.tobytes()) for n, w in weights_by_node(round_replies).items()]
+            for round_replies in rounds
+        ]
         return found, nodes.calls
 
     first, first_calls = run()
@@ -226,7 +229,9 @@ def test_saved_replies_are_replayed_under_another_wire_format(exchange, tmp_path
             for value in values:
                 rounds.append(weights_by_node(exchange(grid, train_messages(value))))
                 nodes.forgetful.add("b")  # it gets the next message twice
-        return [[(n, w.tobytes()) for n, w in one.items()] for one in rounds], nodes.calls
+        return [
+            [(n, w.tobytes()) for n, w in round_weights.items()] for round_weights in rounds
+        ], nodes.calls
 
     first, _ = run("sign", [1.0, 2.0])
     second, calls = run({"qsgd": {"bits": 8}}, [1.0, 2.0, 3.0])
@@ -263,7 +268,9 @@ def test_a_quorum_ends_an_exchange_at_the_deadline(exchange):
     nodes = Nodes()
     nodes.gates["b"].clear()
     with nodes.connect(app_grid(quorum=0.6, max_timeout=0.05)) as grid:
-        replies = [one for one in exchange(grid, train_messages()) if not is_missing_reply(one)]
+        replies = [
+            reply for reply in exchange(grid, train_messages()) if not is_missing_reply(reply)
+        ]
         assert weights_by_node(replies).keys() == {1, 3}
         assert grid.roster["b"].missed == 1
         assert grid.float32_ledger.traffic().up.frames == 2

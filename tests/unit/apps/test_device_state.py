@@ -220,7 +220,9 @@ def test_two_messages_of_a_batch_both_count_and_an_older_child_gets_no_stamp(fed
     roster["old"].revision = 9
     content = RecordDict()
     batch = federation.ledger.open_batch()
-    *own, old = batch.stamp_messages([Message(content, one, "train") for one in (1, 1, 2)], roster)
+    *own, old = batch.stamp_messages(
+        [Message(content, node_id, "train") for node_id in (1, 1, 2)], roster
+    )
     assert not content and not old.content
     for message in own:
         federation.ask(read_stamp(message.content), add(1))
@@ -332,7 +334,7 @@ def test_a_new_run_begins_empty_and_removes_the_state_of_a_finished_one(federati
     ],
 )
 def test_only_a_strategy_with_state_is_hurt_by_a_repeated_round(federation, make, has_state):
-    grid = MemoryGrid({str(one): memory_trees.device(one, []) for one in (1, 2)})
+    grid = MemoryGrid({str(index): memory_trees.device(index, []) for index in (1, 2)})
     edge = EdgeClientApp("east", grid, make_edge_strategy(make, 2, ""), 1, 10.0, False, print)
     watcher = StrategyStateWatcher("east", edge.strategy)
     for _ in range(2):

@@ -32,10 +32,10 @@ pytestmark = pytest.mark.usefixtures("calling_pattern")
 @pytest.mark.parametrize("sizes", [[1, 1], [2, 3], [5, 1, 2]], ids=str)
 def test_one_round_of_fedavg_at_the_edges_changes_nothing(cloud: Any, sizes: list[int]) -> None:
     """Up to rounding: FedAdam divides by small numbers."""
-    one, other = run(tree(sizes), cloud()), run(flat(sum(sizes)), cloud())
-    assert vector(one) == pytest.approx(vector(other), rel=1e-3, abs=1e-5)
+    tree_result, flat_result = run(tree(sizes), cloud()), run(flat(sum(sizes)), cloud())
+    assert vector(tree_result) == pytest.approx(vector(flat_result), rel=1e-3, abs=1e-5)
     for kind in ("train_metrics_clientapp", "evaluate_metrics_clientapp"):
-        ours, theirs = getattr(one, kind), getattr(other, kind)
+        ours, theirs = getattr(tree_result, kind), getattr(flat_result, kind)
         assert ours.keys() == theirs.keys() == {1, 2, 3}
         for number, metrics in theirs.items():
             assert dict(ours[number]) == pytest.approx(dict(metrics), rel=1e-3, abs=1e-4)
@@ -73,7 +73,7 @@ def test_an_edge_asks_its_devices_for_the_bound_if_the_cloud_does(wrapper: Any) 
 def test_an_edge_numbers_its_rounds_consecutively() -> None:
     SEEN.clear()
     run(tree([2, 2], rounds=3), FedAvg(fraction_evaluate=0.0), 2)
-    assert [each["server-round"] for each in SEEN if each["index"] == 3] == [1, 2, 3, 4, 5, 6]
+    assert [seen["server-round"] for seen in SEEN if seen["index"] == 3] == [1, 2, 3, 4, 5, 6]
 
 
 def test_the_round_is_found_in_any_record() -> None:
@@ -88,7 +88,7 @@ def test_the_round_is_found_in_any_record() -> None:
             }
         )
         grid.send_and_receive([Message(content, 1, "train")])
-    assert [each["server-round"] for each in SEEN] == [1, 2, 3, 4]
+    assert [seen["server-round"] for seen in SEEN] == [1, 2, 3, 4]
 
 
 @pytest.mark.medium
@@ -110,9 +110,9 @@ def test_the_messages_type_and_all_its_records_reach_the_devices() -> None:
     )
     (reply,) = grid.send_and_receive([Message(content, 1, "train.special")])
     assert not reply.has_error()
-    assert {each["type"] for each in SEEN} == {"train.special"} and len(SEEN) == 2
-    assert all(each["keys"] == {"arrays", "config", "more"} for each in SEEN)
-    assert all(each["lr"] == 0.5 for each in SEEN)
+    assert {seen["type"] for seen in SEEN} == {"train.special"} and len(SEEN) == 2
+    assert all(seen["keys"] == {"arrays", "config", "more"} for seen in SEEN)
+    assert all(seen["lr"] == 0.5 for seen in SEEN)
     assert reply.content.metric_records["metrics"][DEFAULT_WEIGHT_KEY] == 1 + 2
 
 
@@ -136,8 +136,8 @@ def test_one_bit_on_both_sides_of_the_edges() -> None:
     assert np.abs(vector(ours) - vector(plain)).max() < 0.3
     grid = tree([2, 3], mods=[onebit()])
     strategy = OneBit(FedAvg(fraction_evaluate=0.0), codec="float32", downlink="float32")
-    one = run(grid, strategy)
-    assert vector(one) == pytest.approx(vector(run(flat(5), FedAvg())), rel=1e-4, abs=1e-5)
+    result = run(grid, strategy)
+    assert vector(result) == pytest.approx(vector(run(flat(5), FedAvg())), rel=1e-4, abs=1e-5)
 
 
 @pytest.mark.parametrize(
@@ -186,15 +186,15 @@ def test_a_strategy_that_cannot_be_run(reference: str, said: str) -> None:
 
 
 def test_an_older_strategy_at_the_edges_equals_the_current_one() -> None:
-    one, other = (
+    tree_result, flat_result = (
         run(
             tree([3, 3], 2, partial(create_edge_strategy, f"{module}:FedMedian", None, 3)), FedAvg()
         )
         for module in ("flwr.server.strategy", "flwr.serverapp.strategy")
     )
-    assert vector(one) == pytest.approx(vector(other))
-    assert dict(one.evaluate_metrics_clientapp[3]) == pytest.approx(
-        dict(other.evaluate_metrics_clientapp[3])
+    assert vector(tree_result) == pytest.approx(vector(flat_result))
+    assert dict(tree_result.evaluate_metrics_clientapp[3]) == pytest.approx(
+        dict(flat_result.evaluate_metrics_clientapp[3])
     )
 
 

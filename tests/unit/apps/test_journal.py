@@ -143,10 +143,10 @@ def test_equal_arrays_are_stored_once_in_all_rounds_and_processes(tmp_path: Path
     for last in (1, 2, 3):
         with closing(ReplyJournal(tmp_path)) as journal:
             for number in range(1, last):
-                assert [one.content for one in recall(journal, number)] == [
+                assert [reply.content for reply in recall(journal, number)] == [
                     make_content(number)
                 ] * 2
-            replies = [Message(make_content(last), reply_to=one) for one in asked(last)]
+            replies = [Message(make_content(last), reply_to=message) for message in asked(last)]
             journal.save_replies(journal.start_hashing(asked(last)), serialize_replies(replies), ())
     assert sum(file.stat().st_size for file in tmp_path.iterdir()) // 16_000 == 4
 

@@ -1,4 +1,4 @@
-"""An app's own function for metrics gets those of all nodes; what cannot is named."""
+"""An app's own function for metrics gets the metrics of all nodes; what cannot is named."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ pytestmark = pytest.mark.usefixtures("calling_pattern")
 
 
 class Cloud(MemoryGrid):
-    """A grid whose messages are looked at, as those of a cloud with edges are."""
+    """A grid whose messages are looked at, as the messages of a cloud with edges are."""
 
     def __init__(self, children: MemoryGrid, **options: Any) -> None:
         super().__init__(children.children)
@@ -64,7 +64,7 @@ def run(cloud: Cloud, strategy: Strategy, rounds: int) -> Any:
 def spread(contents: list[RecordDict], weighted_by: str) -> MetricRecord:
     """No average of averages, and under other names than the nodes'."""
     found: list[Any] = [content["metrics"] for content in contents]
-    values = [value for one in found for key, value in one.items() if key != weighted_by]
+    values = [value for record in found for key, value in record.items() if key != weighted_by]
     return MetricRecord({"largest": max(values), "nodes": len(values), "middle": np.median(values)})
 
 
@@ -74,7 +74,7 @@ def own(strategy: type[FedAvg] = FedAvg) -> FedAvg:
 
 def metrics(result: Any) -> list[dict[str, Any]]:
     found = [result.train_metrics_clientapp, result.evaluate_metrics_clientapp]
-    return [{"round": n, **one} for kind in found for n, one in kind.items()]
+    return [{"round": n, **record} for kind in found for n, record in kind.items()]
 
 
 def under_a_region(edges: MemoryGrid) -> MemoryGrid:
@@ -90,8 +90,8 @@ def test_a_function_of_the_apps_own_gets_the_metrics_of_all_nodes(is_region: boo
     cloud = Cloud(under_a_region(edges) if is_region else edges)
     ours, theirs = metrics(run(cloud, alone, 2)), metrics(started(flat(5), own(), 2))
     assert len(ours) == 4 and ours[0]["nodes"] == 5
-    for one, other in zip(ours, theirs, strict=True):
-        assert one == pytest.approx(other, rel=1e-5)
+    for our_row, their_row in zip(ours, theirs, strict=True):
+        assert our_row == pytest.approx(their_row, rel=1e-5)
 
 
 @pytest.mark.some(1)

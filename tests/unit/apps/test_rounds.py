@@ -273,7 +273,7 @@ def test_the_serverapps_own_metrics_stand_beside_those_of_the_nodes(tmp_path: Pa
 
 
 def test_metrics_keep_their_values_whatever_their_names(tmp_path: Path) -> None:
-    """Also those that summary.json has, and those of both training and evaluation."""
+    """Also names that summary.json has, and names that both training and evaluation use."""
     rounds = AppRoundTracker(tmp_path, 1, TrafficLedger(), TrafficLedger(), TWO, Seen())
     exchange(rounds, "train", 1, accuracy=1.0, parameters=2.0)
     exchange(rounds, "evaluate", 1, accuracy=3.0)

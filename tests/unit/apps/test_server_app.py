@@ -152,6 +152,6 @@ def test_an_app_can_copy_its_compressed_strategy(tmp_path):
         _adopt_compressors(SimpleNamespace(app=None), journal, [], warnings),
     ):
         strategy = OneBit(FedAvg(), exact_arrays=["absent"])
-        for one in (deepcopy(strategy), pickle.loads(pickle.dumps(strategy)), strategy):
-            one._compression.warn_of_unknown_exemptions()
+        for candidate in (deepcopy(strategy), pickle.loads(pickle.dumps(strategy)), strategy):
+            candidate._compression.warn_of_unknown_exemptions()
     assert ["absent" in line for line in warnings.lines] == [True]

@@ -68,7 +68,7 @@ def test_a_compressed_model_counts_as_a_whole_one() -> None:
             replies = super().send_and_receive(asked, **options)
             if replies:
                 sizes.append(
-                    [compute_float32_payload(each.content) for each in (asked[0], replies[0])]
+                    [compute_float32_payload(message.content) for message in (asked[0], replies[0])]
                 )
             return replies
 

@@ -58,15 +58,16 @@ def test_keys_that_an_app_replaces_are_refused(more: dict[str, object], said: st
 
 
 def test_nodes_agree_on_what_is_run_and_not_on_where_it_is() -> None:
-    one = compute_config_digest(config())
+    digest = compute_config_digest(config())
     assert (
-        compute_config_digest(config(path="/elsewhere", node_config={"data-path": "/data"})) == one
+        compute_config_digest(config(path="/elsewhere", node_config={"data-path": "/data"}))
+        == digest
     )
-    assert one.find_differing_keys(compute_config_digest(config(edge_rounds=2))) == (
+    assert digest.find_differing_keys(compute_config_digest(config(edge_rounds=2))) == (
         "app.edge_rounds",
     )
     changed = compute_config_digest(config(run_config={"learning-rate": 0.5}))
-    assert any(key.startswith("app.run_config") for key in one.find_differing_keys(changed))
+    assert any(key.startswith("app.run_config") for key in digest.find_differing_keys(changed))
     assert not any(key.startswith("app") for key in compute_config_digest(load_config(None)).keys)
 
 
@@ -135,11 +136,11 @@ def test_an_app_that_pins_other_versions_runs(tmp_path: Path) -> None:
     text = (APP / "pyproject.toml").read_text()
     pinned = text.replace('"flwr>=1.41", "numpy>=1.26"', '"flwr==1.0", "numpy==1.0.*", "torch>2"')
     (tmp_path / "pyproject.toml").write_text(pinned)
-    one, two = read_flower_app(tmp_path, []).warnings
-    assert one.startswith("the app asks for flwr==1.0, and runs with flwr 1.")
-    assert two.startswith("the app asks for numpy==1.0.*, and runs with numpy ")
+    flower_warning, numpy_warning = read_flower_app(tmp_path, []).warnings
+    assert flower_warning.startswith("the app asks for flwr==1.0, and runs with flwr 1.")
+    assert numpy_warning.startswith("the app asks for numpy==1.0.*, and runs with numpy ")
     (finding,) = check_flower_app(config(path=str(tmp_path), run_config={}))
-    assert finding.severity == "warning" and one in finding.text
+    assert finding.severity == "warning" and flower_warning in finding.text
 
 
 @pytest.mark.parametrize(

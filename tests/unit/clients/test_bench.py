@@ -39,7 +39,7 @@ def test_every_algorithm_votes_and_is_timed(algorithm: str) -> None:
     pace = benchmark_device(config, "west-1", seconds=0.01)
     assert pace.gradient_s > 0 and pace.vote_s > 0
     assert pace.step_s > pace.vote_s
-    # The peak is that of this process, with all earlier tests. Linux counts it in KiB.
+    # The peak covers this process, with all earlier tests. Linux counts it in KiB.
     peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     assert 100 << 20 < pace.peak_memory_bytes < 1.1 * peak_bytes
 

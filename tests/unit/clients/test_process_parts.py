@@ -53,8 +53,8 @@ def edge(monkeypatch):
 def test_a_moved_device_asks_its_last_edge_first(make_access):
     _, access = make_access("failover={after: 30}")
     access.prefer_edge("pi-1", "barn")
-    assert [one["address"] for one in access.list_edge_options("pi-1")] == [BARN, HOUSE]
-    assert [one["address"] for one in access.list_edge_options("pi-2")] == [HOUSE, BARN]
+    assert [option["address"] for option in access.list_edge_options("pi-1")] == [BARN, HOUSE]
+    assert [option["address"] for option in access.list_edge_options("pi-2")] == [HOUSE, BARN]
 
 
 def test_an_error_in_the_data_stays_on_the_device(make_access, edge, caplog):
@@ -62,7 +62,9 @@ def test_an_error_in_the_data_stays_on_the_device(make_access, edge, caplog):
     load = Mock(side_effect=HierflError("bad cell 'Alice'"))
     assert enrolment.load_data_or_skip_run(config, "pi-1", access.upstream["pi-1"], load) is None
     edge.sit_out.assert_called_once_with("its data cannot be used; its log says why")
-    assert [one.name for one in caplog.records if "Alice" in one.message] == ["hierfl.clients.main"]
+    assert [record.name for record in caplog.records if "Alice" in record.message] == [
+        "hierfl.clients.main"
+    ]
 
 
 def test_an_unreachable_edge_does_not_hide_an_error_in_the_data(make_access, edge):

@@ -21,7 +21,7 @@ MIXED_S = [0.02, 0.05, 0.05, 0.16]
 
 
 def advise(step_s, *sets, wall_s=None, link_s=(0.01,) * 4, cpu_share=0.0, **usage):
-    """Return the advice for four devices; each time is that of one step."""
+    """Return the advice for four devices; each time is for one step."""
     tree = ["edges=[{name: pi, devices: 4}]", f"algorithm={{batch_size: 32, edge_steps: {STEPS}}}"]
     config = load_config(None, [*tree, *sets])
     wall_s = wall_s or step_s

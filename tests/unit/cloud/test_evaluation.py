@@ -32,4 +32,4 @@ def test_a_metric_of_devices_may_have_the_name_of_a_summary_key() -> None:
         )
     )
     metrics = {"loss": 0.5, "accuracy": 1.0, "rounds": 2.0, "steps": 2.0}
-    assert [(one.round, one.metrics) for one in found] == [(3, metrics)]
+    assert [(record.round, record.metrics) for record in found] == [(3, metrics)]

@@ -141,8 +141,8 @@ def test_a_device_that_was_not_started_is_named_everywhere(
             "  pi-2         missing",
         ]
         devices = {
-            one["name"]: one["state"]
-            for one in content.build_current_values(state)["edges"][0]["devices"]
+            device["name"]: device["state"]
+            for device in content.build_current_values(state)["edges"][0]["devices"]
         }
         assert devices == {"pi-1": "waiting", "pi-2": "missing"}
         threads["pi-2"].start()

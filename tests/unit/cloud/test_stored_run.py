@@ -65,7 +65,9 @@ def test_before_the_first_result_another_model_begins_a_new_run(tmp_path):
 def test_only_the_final_model_of_another_network_moves_aside(tmp_path, columns):
     store_run(tmp_path, 2)
     tensors = start_cloud(tmp_path).model.module.state_dict()
-    weights = save({key: torch.ones((2, columns)[: one.dim()]) for key, one in tensors.items()})
+    weights = save(
+        {key: torch.ones((2, columns)[: tensor.dim()]) for key, tensor in tensors.items()}
+    )
     (tmp_path / "run/model.safetensors").write_bytes(weights)
     start_cloud(tmp_path)
     folder = tmp_path / ("run" if columns == 2 else "run/earlier-1")

@@ -66,8 +66,10 @@ def derive(*bases, **members):
 
 
 def list_built_in_classes(kind):
-    ours = [one for one in kind.__subclasses__() if one.__module__.startswith("hierfl.")]
-    return [kind, *(below for one in ours for below in list_built_in_classes(one))]
+    ours = [
+        subclass for subclass in kind.__subclasses__() if subclass.__module__.startswith("hierfl.")
+    ]
+    return [kind, *(below for subclass in ours for below in list_built_in_classes(subclass))]
 
 
 def check_method(owner, former, present):

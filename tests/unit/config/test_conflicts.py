@@ -280,7 +280,7 @@ def test_each_feature_in_a_conflict_can_be_switched_on():
 @pytest.mark.parametrize("row", ALL_CONFLICTS, ids=name_row)
 def test_each_conflict_is_reported_and_its_remedy_validates(row):
     sets, modes = list_options(row)
-    if any(one.startswith(("channel", "faults.coll")) for one in sets):
+    if any(override.startswith(("channel", "faults.coll")) for override in sets):
         sets += [] if row.first is f.PROCESSES or row.second is f.APP else ["runtime=memory"]
     with pytest.raises(ConflictError) as refusal:
         validate(sets, modes)
@@ -427,7 +427,9 @@ def test_the_listed_traits_are_those_of_the_classes():
         of_instance = find_instance_traits(kind(PLACEHOLDER_LAYOUT, Settings()))
         assert of_instance <= f.OPTION_TRAITS
         traits = find_class_traits(kind) | of_instance
-        remedy = f"in hierfl/config/features.py, {name} needs {sorted(one.name for one in traits)}"
+        remedy = (
+            f"in hierfl/config/features.py, {name} needs {sorted(trait.name for trait in traits)}"
+        )
         assert traits == f.get_built_in_traits(name), remedy
     assert AlgorithmTrait.NO_RENEWAL in find_class_traits(UnusualAlgorithm)
 

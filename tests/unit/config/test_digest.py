@@ -50,15 +50,22 @@ def config(*sets: str) -> Config:
     ],
 )
 def test_keys_that_differ_are_named(sets: list[str], keys: tuple[str, ...]) -> None:
-    one, other = (
+    plain_digest, changed_digest = (
         compute_config_digest(config("model=mlp")),
         compute_config_digest(config("model=mlp", *sets)),
     )
     if "algorithm.name=sparse-signsgd" in sets:  # whose own rate is another
         keys = tuple(sorted({*keys, "algorithm.lr"}))
-    assert one.find_differing_keys(other) == other.find_differing_keys(one) == keys
-    assert one.hex != other.hex and one.to_text() != other.to_text()
-    assert describe_digest_difference(other.to_text(), one.to_text())
+    assert (
+        plain_digest.find_differing_keys(changed_digest)
+        == changed_digest.find_differing_keys(plain_digest)
+        == keys
+    )
+    assert (
+        plain_digest.hex != changed_digest.hex
+        and plain_digest.to_text() != changed_digest.to_text()
+    )
+    assert describe_digest_difference(changed_digest.to_text(), plain_digest.to_text())
 
 
 @pytest.mark.some(2)

@@ -55,7 +55,10 @@ def index(tmp_path, monkeypatch):
 
 
 def list_installed(folder):
-    return {one.name: one.version for one in distributions(path=[str(folder)])}
+    return {
+        distribution.name: distribution.version
+        for distribution in distributions(path=[str(folder)])
+    }
 
 
 def test_pins_hold_for_each_architecture_unless_a_requirement_contradicts_them():

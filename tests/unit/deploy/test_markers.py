@@ -157,7 +157,9 @@ def test_an_export_of_a_run_from_elsewhere(project, is_of_0_8_0, hierfl, tmp_pat
     shutil.copytree("marked/data", away / "data")
     sets = [f"folder={away}/code", f"data.root={away}/data/{{name}}", "data.standardize=device"]
     sets += ["runtime=memory", f"include_files={json.dumps(patterns)}"]
-    done = hierfl("run", project.topology, *(f"--set={one}" for one in sets), "--out", "run")
+    done = hierfl(
+        "run", project.topology, *(f"--set={override}" for override in sets), "--out", "run"
+    )
     assert done.code == 0, done.err
     shutil.rmtree(away)
     for out, options in (("common", []), ("own", ["--name", "a"])):

@@ -30,8 +30,8 @@ def make_base(placement):
 def test_the_members_are_the_devices_that_stay_and_the_guests(placed, grid):
     placed.placement = placed.parse_placement(make_base(SWAP))
     expected = ["east-0", "east-2", "west-0"]
-    assert [grid.names[one] for one in placed.choose_members(1)] == expected
-    assert [one.name for one in grid.roster if one.member.in_round] == expected
+    assert [grid.names[node_id] for node_id in placed.choose_members(1)] == expected
+    assert [child.name for child in grid.roster if child.member.in_round] == expected
     assert placed.list_own_and_guests() == [*OWN, "west-0"]
     placed.check_members()
 

@@ -76,16 +76,16 @@ def test_divergence_never_grows_and_capacities_and_reach_hold(
     assert (numbers <= devices.capacity).all()
     assert devices.reach[np.arange(after.size), after].all()
     assert np.array_equal(optimize_assignment(devices, after), after)
-    for one, other in permutations(range(after.size), 2):
+    for first_device, second_device in permutations(range(after.size), 2):
         swapped = after.copy()
-        swapped[[one, other]] = after[[other, one]]
+        swapped[[first_device, second_device]] = after[[second_device, first_device]]
         if devices.reach[np.arange(after.size), swapped].all():
             assert mean(devices, swapped) >= mean(devices, after) - 1e-8
-    for one, edge in np.ndindex(devices.reach.shape):
+    for first_device, edge in np.ndindex(devices.reach.shape):
         has_room = numbers[edge] < devices.capacity[edge]
-        if devices.reach[one, edge] and has_room and numbers[after[one]] > 1:
+        if devices.reach[first_device, edge] and has_room and numbers[after[first_device]] > 1:
             went = after.copy()
-            went[one] = edge
+            went[first_device] = edge
             assert mean(devices, went) >= mean(devices, after) - 1e-8
 
 
@@ -95,9 +95,9 @@ def test_divergences_add_up_to_mutual_information(
 ) -> None:
     devices, places = given_
     held = devices.count_edge_samples(places)
-    each = compute_divergences(held)
-    assert (each >= -1e-12).all()
-    assert np.average(each, weights=held.sum(axis=1)) == pytest.approx(mean(devices, places))
+    divergences = compute_divergences(held)
+    assert (divergences >= -1e-12).all()
+    assert np.average(divergences, weights=held.sum(axis=1)) == pytest.approx(mean(devices, places))
 
 
 @pytest.mark.parametrize("edges", [2, 3, 5])
@@ -145,7 +145,7 @@ def test_the_new_topology_is_the_old_one_but_for_its_edges(hierfl: Run, inter: P
     shares, again = partition_node_data(old, data), partition_node_data(new, data)
     assert all(np.array_equal(shares[name], again[name]) for name in shares)
 
-    # The words are those of an independent count, by the labels' names.
+    # The words agree with an independent count, by the labels' names.
     labels = read_class_labels(data.require_train_samples())
     total = np.bincount(labels, minlength=10) / labels.size
     for tree, column in ((old.tree.clusters, 0), (new.tree.clusters, 1)):

@@ -218,8 +218,8 @@ def test_runs_side_by_side_are_the_same_and_their_errors_arrive(hierfl: Run, tre
     assert hierfl(*command, "--splits", "iid", "--out", "one").code == 0
     assert hierfl(*command, "--splits", "iid", "--out", "two", "--jobs", "2").code == 0
     for name in ("hier-signsgd-iid-1", "hier-sgd-iid-1"):
-        one, two = (summary(Path(folder) / name) for folder in ("one", "two"))
-        assert one["model_sha256"] == two["model_sha256"]
+        first_run, second_run = (summary(Path(folder) / name) for folder in ("one", "two"))
+        assert first_run["model_sha256"] == second_run["model_sha256"]
     failed = hierfl(
         *command, "--splits", "dir", "--out", "no", "--jobs", "2", "--set", "edges.0.devices=600"
     )

@@ -123,7 +123,7 @@ def test_a_loss_that_is_not_finite_or_unknown_is_a_dash(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_results_that_cannot_be_written_are_shown(hierfl: Run, tree: Path) -> None:
-    """As those of others, in a folder that one may only read."""
+    """An example is another user's results, in a folder that one may only read."""
     command = ("sweep", tree, "--grid", "seed=1", "--out")
     Path("file").touch()
     refused = hierfl(*command, "file")

@@ -1,4 +1,4 @@
-"""How far an experiment is: the time left is that of the runs that are made here."""
+"""How far an experiment is: the time left counts the runs that are made here."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from hierfl.experiments.trials import ExperimentTrial, run_trials
 def test_runs_of_before_do_not_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = [100.0]
     config = load_config(None)
-    each = [ExperimentTrial(config, tmp_path / str(number), {}) for number in range(4)]
-    each[0].folder.mkdir()
-    (each[0].folder / "summary.json").touch()
+    planned = [ExperimentTrial(config, tmp_path / str(number), {}) for number in range(4)]
+    planned[0].folder.mkdir()
+    (planned[0].folder / "summary.json").touch()
 
     def finished(
         trials: Sequence[ExperimentTrial], *how: object
@@ -32,7 +32,7 @@ def test_runs_of_before_do_not_count(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(trials, "_iter_finished_trials", finished)
     monkeypatch.setattr("hierfl.experiments.trials.time.monotonic", lambda: now[0])
-    said = [(at, left) for at, _, left in run_trials(each, 1, None)]  # type: ignore[arg-type]
+    said = [(at, left) for at, _, left in run_trials(planned, 1, None)]  # type: ignore[arg-type]
     assert said == [("1/4", ""), ("2/4", "  0:20 left"), ("3/4", "  0:10 left"), ("4/4", "")]
 
 
@@ -41,7 +41,7 @@ def test_trials_continue_after_an_in_process_trial_fails(
 ) -> None:
     """As in a notebook; only if no run has a result, the error is raised."""
     config = load_config(None).model_copy(update={"model": "__main__:build"})
-    each = [ExperimentTrial(config, tmp_path / name, {}) for name in ("bad", "good")]
+    planned = [ExperimentTrial(config, tmp_path / name, {}) for name in ("bad", "good")]
 
     def run(*_: object, out: Path, **__: object) -> None:
         out.mkdir(exist_ok=True)
@@ -49,10 +49,10 @@ def test_trials_continue_after_an_in_process_trial_fails(
             raise RunFailed("no device could vote", "Try a lower lr.")
 
     monkeypatch.setattr(trials, "run", run)
-    assert [trial for _, trial, _ in run_trials(each, 1, None)] == each  # type: ignore[arg-type]
-    assert each[0].read_failure_reason() == "no device could vote"
+    assert [trial for _, trial, _ in run_trials(planned, 1, None)] == planned  # type: ignore[arg-type]
+    assert planned[0].read_failure_reason() == "no device could vote"
     with pytest.raises(RunFailed, match="no device"):
-        [*run_trials(each[:1], 1, None)]  # type: ignore[arg-type]
+        [*run_trials(planned[:1], 1, None)]  # type: ignore[arg-type]
 
 
 def test_the_failure_reason_is_the_error_of_the_node(tmp_path: Path) -> None:

@@ -69,9 +69,9 @@ class Tied(nn.Module):
         self.other.weight = self.one.weight
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        one: torch.Tensor = self.one(inputs.flatten(1))
-        other: torch.Tensor = self.other(inputs.flatten(1))
-        return one + other
+        first_output: torch.Tensor = self.one(inputs.flatten(1))
+        second_output: torch.Tensor = self.other(inputs.flatten(1))
+        return first_output + second_output
 
 
 class Scalar(Flat):

@@ -109,8 +109,8 @@ def test_a_table_is_the_same_however_it_is_saved(saved: bytes, tmp_path: Path) -
     held, facts = load_all_node_data(config_of(tmp_path, {"csv": {"target": "state"}}))
     assert facts.labels == ("aus", "läuft") and facts.columns == ("hum", "temp")
     batches = [held[name].require_train_samples().get_batch(slice(None)) for name in "ab"]
-    for one, other in zip(*batches, strict=True):
-        assert one.equal(other)
+    for first_part, second_part in zip(*batches, strict=True):
+        assert first_part.equal(second_part)
 
 
 def test_samples_of_one_class_are_refused(tmp_path: Path) -> None:

@@ -23,7 +23,10 @@ def test_loss_over_all_devices_is_that_of_scikit_learn(normalize, class_weights)
     outputs = torch.randn(12, 3, generator=torch.Generator().manual_seed(0))
     batches = zip(outputs.split(4), labels.split(4), strict=True)
     devices = [task.metrics(torch.nn.Identity(), batch) for batch in batches]
-    sums = {name: sum(torch.tensor(one[name]).double() for one in devices) for name in devices[0]}
+    sums = {
+        name: sum(torch.tensor(device_sums[name]).double() for device_sums in devices)
+        for name in devices[0]
+    }
     weights = [class_weights[label] for label in labels]
     expected = log_loss(labels, outputs.double().softmax(1), sample_weight=weights)
     assert task.compute(sums) == {

@@ -1,4 +1,4 @@
-"""Baselines, recalls and confusion matrices equal those of scikit-learn on the pooled samples."""
+"""Baselines, recalls and confusion matrices equal scikit-learn's on the pooled samples."""
 
 import json
 from html import unescape
@@ -57,7 +57,10 @@ def evaluate_device(task, *arrays, module=None):
 
 
 def send_to_parent(children):
-    received = {str(i): EvaluationSums.from_bytes(one.to_bytes()) for i, one in enumerate(children)}
+    received = {
+        str(i): EvaluationSums.from_bytes(child_sums.to_bytes())
+        for i, child_sums in enumerate(children)
+    }
     return merge_evaluations(received, False)[0]
 
 
@@ -127,7 +130,7 @@ def test_the_baseline_of_regression_is_the_mean_of_each_target():
     values = values.astype(float)
     mean = DummyRegressor().fit(values, values).predict(values)
     expected = {"mse": sk.mean_squared_error(values, mean), "r2": sk.r2_score(values, mean)}
-    assert [one.metrics for one in record.baselines] == [pytest.approx(expected)]
+    assert [baseline.metrics for baseline in record.baselines] == [pytest.approx(expected)]
 
 
 def test_the_baseline_of_reconstruction_is_the_mean_of_the_training_samples():

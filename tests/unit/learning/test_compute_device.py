@@ -68,15 +68,15 @@ def test_copies_give_the_same_bits() -> None:
     here, there = trainer(False), trainer(True)
     for step in range(5):
         losses = [
-            one.compute_gradient(np.random.Generator(np.random.PCG64(step)))
-            for one in (here, there)
+            device_trainer.compute_gradient(np.random.Generator(np.random.PCG64(step)))
+            for device_trainer in (here, there)
         ]
         assert losses[0] == losses[1]
-        gradients = [to_host(one.model.gradient) for one in (here, there)]
+        gradients = [to_host(device_trainer.model.gradient) for device_trainer in (here, there)]
         assert gradients[0].tobytes() == gradients[1].tobytes()
-        for one in (here, there):
-            one.model.weights -= np.float32(0.1) * gradients[0]
-            one.model.enter()
+        for device_trainer in (here, there):
+            device_trainer.model.weights -= np.float32(0.1) * gradients[0]
+            device_trainer.model.enter()
     assert here.model.buffers().tobytes() == there.model.buffers().tobytes()
     assert evaluate_model(here.task, here.model, here.samples) == evaluate_model(
         there.task, there.model, there.samples
@@ -138,7 +138,9 @@ def test_a_replica_votes_where_its_model_is_with_the_same_bits(
     there.model.to(CPU)
     layout = here.model.layout
     algorithm = kind(layout, Settings())
-    replicas = [ModelReplica(one, algorithm, Sign(layout)) for one in (here, there)]
+    replicas = [
+        ModelReplica(device_trainer, algorithm, Sign(layout)) for device_trainer in (here, there)
+    ]
     buffers = vector_to_bytes(here.model.buffers())
     first = Base(0, model=vector_to_bytes(here.model.weights), buffers=buffers)
     following = Base(0, change=Sign(layout).encode(here.model.weights), buffers=buffers)
@@ -147,9 +149,9 @@ def test_a_replica_votes_where_its_model_is_with_the_same_bits(
         if at.step == 1:
             openings = [replica.compute_opening_contribution(at) for replica in replicas]
             assert openings[0] == openings[1]
-            for one, replica in zip((here, there), replicas, strict=True):
+            for device_trainer, replica in zip((here, there), replicas, strict=True):
                 replica.apply_base(first if step == 1 else following, at)
-                replica.base = InMemoryVector(one.model.weights.copy())
+                replica.base = InMemoryVector(device_trainer.model.weights.copy())
                 replica.accept_opening_answer(openings[0], at)
         copied.clear()
         ballots = [replica.compute_ballot(at, is_last_step=True) for replica in replicas]
@@ -168,8 +170,8 @@ def test_a_replica_votes_where_its_model_is_with_the_same_bits(
                 replica.restore_checkpoint(
                     read_checkpoint(BytesIO(b"".join(serialize_checkpoint(other)))), at
                 )
-        for one in (here, there):
-            one.model.weights -= np.float32(0.05)
+        for device_trainer in (here, there):
+            device_trainer.model.weights -= np.float32(0.05)
     there.model.weights.fill(np.inf)
     assert replicas[1].compute_ballot(at, is_last_step=False).abstains
 
@@ -184,8 +186,8 @@ def test_noised_gradients_are_made_where_the_model_is(copied: list[int]) -> None
     here, there = (PrivateTrainer(task, model, samples, mechanism) for model in models)
     there.restore_state(here.export_state())
     for step in range(4):
-        for one in (here, there):
-            one.compute_gradient(np.random.Generator(np.random.PCG64(step)))
+        for device_trainer in (here, there):
+            device_trainer.compute_gradient(np.random.Generator(np.random.PCG64(step)))
         assert not copied
         np.testing.assert_array_equal(to_host(here.model.gradient), to_host(there.model.gradient))
         copied.clear()
@@ -193,16 +195,16 @@ def test_noised_gradients_are_made_where_the_model_is(copied: list[int]) -> None
 
 
 def test_weights_on_the_host_are_not_changed_by_the_module() -> None:
-    one = trainer(True)
-    before = one.model.weights.copy()
+    gpu_trainer = trainer(True)
+    before = gpu_trainer.model.weights.copy()
     with torch.no_grad():
-        for parameter in one.model.module.parameters():
+        for parameter in gpu_trainer.model.module.parameters():
             parameter.add_(1)
-    assert one.model.weights.tobytes() == before.tobytes()
-    one.model.enter()
-    one.compute_gradient(np.random.Generator(np.random.PCG64(0)))
-    views = one.model.layout.views(before)
-    for name, parameter in one.model.module.named_parameters():
+    assert gpu_trainer.model.weights.tobytes() == before.tobytes()
+    gpu_trainer.model.enter()
+    gpu_trainer.compute_gradient(np.random.Generator(np.random.PCG64(0)))
+    views = gpu_trainer.model.layout.views(before)
+    for name, parameter in gpu_trainer.model.module.named_parameters():
         if parameter.requires_grad:
             assert (parameter.detach().numpy() == views[name]).all()
 

@@ -150,10 +150,10 @@ def test_from_photos_to_the_class_of_a_new_one(hierfl: Run) -> None:
     photos("b", range(8, 16))
     run(config_of({"images": {}}), out="run")
     model, new = load_model("run"), [picture(30), picture(31)]
-    arrays = [torch.from_numpy(np.array(one)).permute(2, 0, 1) for one in new]
+    arrays = [torch.from_numpy(np.array(picture)).permute(2, 0, 1) for picture in new]
     assert [*model.predict(new)] == [*model.predict(arrays)] == ["red", "blue"]
     with pytest.raises(DataError, match="from 0 to 1"):
-        model.predict([one / 255 for one in arrays])
+        model.predict([array / 255 for array in arrays])
     whole = model.model(standardizes=True)(torch.stack([*map(_shrunk, arrays)]))
     assert whole.softmax(1).amax(1).tolist() == pytest.approx(model.scores(new)["probability"])
     photos("new", range(32, 36))

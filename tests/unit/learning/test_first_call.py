@@ -52,7 +52,7 @@ def test_others_wait_until_the_first_has_the_file(
     while not (tmp_path / "cache").exists() and first.poll() is None and time.monotonic() < end:
         time.sleep(0.01)
     others = [start(name) for name in "ab"]
-    assert [one.wait(60) for one in (first, *others)] == [int(fails), 0, 0]
+    assert [process.wait(60) for process in (first, *others)] == [int(fails), 0, 0]
     lines = (tmp_path / "notes").read_text().splitlines()
     assert [line for line in lines if "reads" in line and not line.endswith("xxxxx")] == []
     assert sum("fetches" in line for line in lines) == 1 + fails
@@ -92,7 +92,7 @@ with first_call.first_call_lock("load"):
     [
         "wait",
         "write",
-        *(pytest.param(each, marks=pytest.mark.slow) for each in ("compute", "child")),
+        *(pytest.param(case, marks=pytest.mark.slow) for case in ("compute", "child")),
     ],
 )
 def test_others_stop_waiting_only_for_an_idle_process(

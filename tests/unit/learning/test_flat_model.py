@@ -55,7 +55,7 @@ def test_gradient_is_torchs_own_and_stays_in_place() -> None:
 
 
 def test_deep_models_need_a_lower_rate_than_small_ones() -> None:
-    for shape in ((1, 28, 28), (3, 32, 32)):  # those of the built-in data sets
+    for shape in ((1, 28, 28), (3, 32, 32)):  # the shapes of the built-in data sets
         for name in ("linear", "mlp", "cnn", "cnn-large"):
             assert FlatModel(build(name, shape)).steepness < MAX_STEEPNESS_FOR_DEFAULT_LR
     layers = nn.TransformerEncoder(

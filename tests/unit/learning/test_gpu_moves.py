@@ -46,16 +46,16 @@ class MovingInPlace:
 
 # How a tensor is put into each holder, and how it is found there.
 HOLDERS = {
-    "nested": (lambda x: [({"a": x}, "text", None)], lambda one: one[0][0]["a"]),
-    "named tuple": (lambda x: Pair(x, "text"), lambda one: one.x),
-    "dataclass": (Frozen, lambda one: one.x),
-    "namespace": (lambda x: SimpleNamespace(x=[x]), lambda one: one.x[0]),
-    "defaultdict": (lambda x: defaultdict(list, a=x), lambda one: one["a"]),
-    "mapping": (lambda x: UserDict(a=x), lambda one: one["a"]),
-    "read-only mapping": (lambda x: MappingProxyType({"a": x}), lambda one: one["a"]),
-    "object": (Plain, lambda one: one.itself.x),
-    "object with to": (MovingInPlace, lambda one: one.x),
-    "module": (nn.CrossEntropyLoss, lambda one: one.weight),
+    "nested": (lambda x: [({"a": x}, "text", None)], lambda batch: batch[0][0]["a"]),
+    "named tuple": (lambda x: Pair(x, "text"), lambda batch: batch.x),
+    "dataclass": (Frozen, lambda batch: batch.x),
+    "namespace": (lambda x: SimpleNamespace(x=[x]), lambda batch: batch.x[0]),
+    "defaultdict": (lambda x: defaultdict(list, a=x), lambda batch: batch["a"]),
+    "mapping": (lambda x: UserDict(a=x), lambda batch: batch["a"]),
+    "read-only mapping": (lambda x: MappingProxyType({"a": x}), lambda batch: batch["a"]),
+    "object": (Plain, lambda batch: batch.itself.x),
+    "object with to": (MovingInPlace, lambda batch: batch.x),
+    "module": (nn.CrossEntropyLoss, lambda batch: batch.weight),
 }
 
 

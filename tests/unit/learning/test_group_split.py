@@ -20,10 +20,10 @@ from tests.unit.learning.split_tables import (
 
 
 def find_rows(node):
-    """Return the (last) rows of the training samples, and those of the held-out ones."""
+    """Return the (last) rows of the training samples and of the held-out samples."""
     inputs = (part.get_batch(slice(None))[0] for part in (node.train, node.test))
-    codes = (one[:, 0] if one.ndim == 2 else one[:, -1, 0] for one in inputs)
-    return [set(np.argsort(CODES)[one.long()].tolist()) for one in codes]
+    codes = (part[:, 0] if part.ndim == 2 else part[:, -1, 0] for part in inputs)
+    return [set(np.argsort(CODES)[part_codes.long()].tolist()) for part_codes in codes]
 
 
 @pytest.mark.medium

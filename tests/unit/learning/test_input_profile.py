@@ -141,8 +141,8 @@ def test_with_secure_sums_only_the_device_learns_of_its_unit(project: None) -> N
     Path("t.yaml").write_text(TOPOLOGY + "weights: equal\nprivacy: {kind: secure-sum}")
     config = load_config(Path("t.yaml"))
     facts = {name: load_node_data(config, name).facts for name in "abc"}
-    sent = {name: strip_statistics(one) for name, one in facts.items()}
-    assert all(one.profile == DataProfile() for one in sent.values())
+    sent = {name: strip_statistics(node_facts) for name, node_facts in facts.items()}
+    assert all(node_facts.profile == DataProfile() for node_facts in sent.values())
     assert not describe_mismatched_nodes(config, sent)
     merged = merge_as_secure_sum(facts)
     assert not describe_own_mismatch(config, "a", facts["a"], merged)

@@ -170,7 +170,7 @@ def test_half_a_line_in_the_file_of_a_new_day(tmp_path):
     "faults", [[-127], [85], [-3276.8], [65535], [-127, 85], [-999], [1638.42]]
 )
 def test_sensor_fault_values_cause_a_warning(tmp_path, caplog, faults):
-    put(tmp_path, {0: "load,wet\n" + "".join(f"{one},99\n" for one in (*range(5, 31), *faults))})
+    put(tmp_path, {0: "load,wet\n" + "".join(f"{load},99\n" for load in (*range(5, 31), *faults))})
     assert len(rows(tmp_path)[0]) == 26 + len(faults)
     (told,) = caplog.messages
     assert "load has" in told and told.endswith(f"missing_values: {faults}")

@@ -58,7 +58,7 @@ def test_blocks_have_each_sample_once_and_a_group_has_one_fold(kind, count):
     samples.group_kind = kind
     groups = np.arange(100) % count
     blocks = cut_into_blocks(samples, groups)
-    members = [(row, one.fold) for one in blocks for row in one.samples.tensors[0].tolist()]
+    members = [(row, block.fold) for block in blocks for row in block.samples.tensors[0].tolist()]
     assert sorted(row for row, _ in members) == [*range(100)]
     assert len({(groups[row], fold) for row, fold in members}) == count
     assert is_thin_evidence(samples, groups) == ((kind, count) == ("series", 2))

@@ -47,8 +47,8 @@ def trained(make: nets.Make) -> FlatModel:
     return model
 
 
-def same(one: nn.Module, other: nn.Module) -> None:
-    here, there = one.state_dict(), other.state_dict()
+def same(first_module: nn.Module, second_module: nn.Module) -> None:
+    here, there = first_module.state_dict(), second_module.state_dict()
     assert list(here) == list(there)
     for name, tensor in here.items():
         assert tensor.dtype == there[name].dtype and torch.equal(tensor, there[name]), name
@@ -113,9 +113,9 @@ def test_tied_tensors_are_written_as_save_model_does(tmp_path: Path) -> None:
     plain = nets.Tied()
     plain.load_state_dict(model.module.state_dict())
     save_model(plain, str(theirs))
-    with safe_open(own, "pt") as one, safe_open(theirs, "pt") as other:
-        assert list(one.keys()) == list(other.keys()) == ["one.weight"]
-        assert one.metadata()["other.weight"] == other.metadata()["other.weight"]
+    with safe_open(own, "pt") as own_file, safe_open(theirs, "pt") as their_file:
+        assert list(own_file.keys()) == list(their_file.keys()) == ["one.weight"]
+        assert own_file.metadata()["other.weight"] == their_file.metadata()["other.weight"]
 
 
 def write_torch(module: nn.Module, path: Path) -> None:
@@ -277,12 +277,12 @@ class TestFingerprint:
     """Models that differ in anything that does not travel have other fingerprints."""
 
     def test_weights_and_values_of_buffers_travel(self) -> None:
-        one, other = (
+        first_model, second_model = (
             FlatModel(build("tests.unit.learning.nets:batchnorm", seed=s)) for s in (1, 2)
         )
-        assert one.fingerprint() == other.fingerprint()
-        one.set_buffers(one.buffers() + 1)
-        assert one.fingerprint() == other.fingerprint()
+        assert first_model.fingerprint() == second_model.fingerprint()
+        first_model.set_buffers(first_model.buffers() + 1)
+        assert first_model.fingerprint() == second_model.fingerprint()
 
     @pytest.mark.parametrize(
         ("change", "said"),
@@ -310,9 +310,9 @@ class TestFingerprint:
     def test_values_that_are_not_sent_change_the_fingerprint(
         self, change: Callable[[nn.Module], object], said: str
     ) -> None:
-        one, other, changed = (build("tests.unit.learning.nets:frozen") for _ in range(3))
-        before = FlatModel(one)
-        assert before.fingerprint() == FlatModel(other).fingerprint()
+        original, twin, changed = (build("tests.unit.learning.nets:frozen") for _ in range(3))
+        before = FlatModel(original)
+        assert before.fingerprint() == FlatModel(twin).fingerprint()
         change(changed)
         after = FlatModel(changed)
         assert before.fingerprint() != after.fingerprint()

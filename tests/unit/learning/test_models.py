@@ -159,10 +159,10 @@ def test_resnet18_has_no_buffers_and_keeps_small_images_large() -> None:
 )
 def test_weights_depend_on_the_seed_alone(name: str) -> None:
     torch.manual_seed(1)
-    one = FlatModel(digits(name, 5)).weights
+    first_weights = FlatModel(digits(name, 5)).weights
     torch.manual_seed(2)
-    assert np.array_equal(FlatModel(digits(name, 5)).weights, one)
-    assert not np.array_equal(FlatModel(digits(name, 6)).weights, one)
+    assert np.array_equal(FlatModel(digits(name, 5)).weights, first_weights)
+    assert not np.array_equal(FlatModel(digits(name, 6)).weights, first_weights)
 
 
 def test_torchs_random_state_is_left_alone() -> None:
@@ -216,7 +216,7 @@ def test_own_functions_get_what_they_ask_for() -> None:
 
 
 def test_a_builder_that_forwards_all_arguments_need_not_know_newer_ones() -> None:
-    """Those of other packages know none of hierfl's arguments."""
+    """Builders of other packages know none of hierfl's arguments."""
     assert digits({"some_nets:of_a_package": {"width": 10}})
     with pytest.raises(HierflError, match="unexpected keyword argument 'widht'"):
         digits({"some_nets:of_a_package": {"widht": 10}})

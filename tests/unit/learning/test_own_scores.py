@@ -1,4 +1,4 @@
-"""The `scores` of a user's task get new samples in a batch like those of the training."""
+"""The `scores` of a user's task get new samples in a batch like the batches of the training."""
 
 from __future__ import annotations
 

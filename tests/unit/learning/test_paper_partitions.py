@@ -38,7 +38,7 @@ def test_devices_and_edges_have_the_numbers_of_classes_asked_for(counts) -> None
         assert_each_sample_is_used_once(shares, LABELS.size)
         for names in tree.values():
             own = [set(LABELS[shares[name]]) for name in names]
-            assert {len(one) for one in own} == {classes}
+            assert {len(device_classes) for device_classes in own} == {classes}
             assert len(set().union(*own)) == (edge_classes or min(10, classes * len(names)))
 
 

@@ -141,12 +141,12 @@ def test_devices_of_an_edge_are_iid_under_shards() -> None:
 @pytest.mark.parametrize("kind", ["iid", "dirichlet", "shards", "disjoint"])
 def test_same_seed_same_shares_and_another_seed_others(kind: PartitionKind) -> None:
     tree = {"a": ["a0", "a1", "a2"], "b": ["b0", "b1"]}
-    one, same, other = (
+    first, same, reseeded = (
         partition_samples(balanced(2000), tree, kind, alpha=1.0, classes=5, seed=s)
         for s in (4, 4, 5)
     )
-    assert all(np.array_equal(one[d], same[d]) for d in one)
-    assert not all(np.array_equal(one[d], other[d]) for d in one)
+    assert all(np.array_equal(first[d], same[d]) for d in first)
+    assert not all(np.array_equal(first[d], reseeded[d]) for d in first)
 
 
 def test_more_devices_than_samples_names_one_without() -> None:

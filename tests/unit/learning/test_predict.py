@@ -278,10 +278,10 @@ def test_a_model_of_built_in_data_is_applied_to_files(hierfl):
     assert hierfl("evaluate", "run", "--data", "all.npz").out == hierfl("evaluate", "run").out
     np.savez("some.npz", x=images[:2].numpy())
     pillow.fromarray(images[0, 0].numpy()).save("0.png")
-    several, one = (
+    several, single = (
         hierfl("predict", "run", name).out.splitlines() for name in ("some.npz", "0.png")
     )
-    assert len(several) == 3 and several[:2] == one
+    assert len(several) == 3 and several[:2] == single
     Path("rows.csv").write_text("a,b\n1,2\n")
     for command in ("predict", "run", "rows.csv"), ("evaluate", "run", "--data", "rows.csv"):
         assert hierfl(*command).code == 1
@@ -353,7 +353,7 @@ edges: [{name: house, devices: 2}]
     assert code == 0 and out.splitlines()[1].startswith("1,red,"), err
     lines = hierfl("predict", "run", "data", "--json").out.splitlines()
     found = [json.loads(line) for line in lines]
-    assert len(found) == 60 and all(one["class"] in one["file"] for one in found)
+    assert len(found) == 60 and all(row["class"] in row["file"] for row in found)
     image = pillow.open("data/red/3.png")
     model = api.load_model("run")
     assert model.predict(image).tolist() == ["red"]
@@ -365,6 +365,8 @@ edges: [{name: house, devices: 2}]
     code, _, err = hierfl("predict", "run", "-")
     assert code == 2 and "only tables can be on standard input, not data of images" in err
     pytest.importorskip("pillow_heif").from_pillow(image).save("phone.heic")
-    monkeypatch.setattr(pillow, "ID", [one for one in pillow.ID if one != "HEIF"])  # as at first
+    monkeypatch.setattr(
+        pillow, "ID", [format_name for format_name in pillow.ID if format_name != "HEIF"]
+    )  # as at first
     code, out, err = hierfl("predict", "run", "phone.heic")
     assert code == 0 and out.splitlines()[1].startswith("1,red,"), err

@@ -43,26 +43,28 @@ def trainer(samples: Noisy) -> DeviceTrainer:
 
 def test_a_minibatch_made_in_advance_has_the_same_gradient() -> None:
     late, early = Noisy(), Noisy()
-    one, other = trainer(late), trainer(early)
+    late_trainer, early_trainer = trainer(late), trainer(early)
     for step in range(1, 5):
         draws = [make_keyed_generator(1, "pi", 1, step, "minibatch") for _ in range(2)]
-        other.prefetch_minibatch(make_keyed_generator(1, "pi", 1, step, "minibatch"))
+        early_trainer.prefetch_minibatch(make_keyed_generator(1, "pi", 1, step, "minibatch"))
         assert early.reads == 4 * step + 4 * (step - 1)
         for _ in range(2):  # a second local step has a minibatch of its own
-            assert one.compute_gradient(draws[0]) == other.compute_gradient(draws[1])
-            assert one.model.gradient.tobytes() == other.model.gradient.tobytes()
+            assert late_trainer.compute_gradient(draws[0]) == early_trainer.compute_gradient(
+                draws[1]
+            )
+            assert late_trainer.model.gradient.tobytes() == early_trainer.model.gradient.tobytes()
         assert early.reads == late.reads == 8 * step
 
 
 def test_another_step_does_not_use_it_and_an_error_waits_for_the_gradient() -> None:
     samples = Noisy()
-    one, other = trainer(samples), trainer(Noisy())
-    one.prefetch_minibatch(make_keyed_generator(1, "pi", 1, 2, "minibatch"))
+    plain_trainer, noisy_trainer = trainer(samples), trainer(Noisy())
+    plain_trainer.prefetch_minibatch(make_keyed_generator(1, "pi", 1, 2, "minibatch"))
     key = 1, "pi", 1, 1, "minibatch"
-    assert one.compute_gradient(make_keyed_generator(*key)) == other.compute_gradient(
+    assert plain_trainer.compute_gradient(
         make_keyed_generator(*key)
-    )
+    ) == noisy_trainer.compute_gradient(make_keyed_generator(*key))
     samples.broken = True
-    one.prefetch_minibatch(make_keyed_generator(1, "pi", 1, 2, "minibatch"))
+    plain_trainer.prefetch_minibatch(make_keyed_generator(1, "pi", 1, 2, "minibatch"))
     samples.broken = False
-    one.compute_gradient(make_keyed_generator(1, "pi", 1, 2, "minibatch"))
+    plain_trainer.compute_gradient(make_keyed_generator(1, "pi", 1, 2, "minibatch"))

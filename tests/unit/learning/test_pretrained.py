@@ -49,7 +49,7 @@ def as_bytes(image: Image.Image) -> torch.Tensor:
     return torch.from_numpy(np.array(image)).permute(2, 0, 1)
 
 
-def reference(name: str, one: Any) -> torch.Tensor:
+def reference(name: str, sample: Any) -> torch.Tensor:
     """Return the vector of a sample as the documentation of the network's library makes it."""
     import timm
     import transformers
@@ -58,22 +58,22 @@ def reference(name: str, one: Any) -> torch.Tensor:
     if name == RESNET:
         model = timm.create_model(f"hf-hub:{name}", pretrained=True, num_classes=0).eval()
         return model(
-            timm.data.create_transform(**timm.data.resolve_model_data_config(model))(one)[None]
+            timm.data.create_transform(**timm.data.resolve_model_data_config(model))(sample)[None]
         )[0]
     if name == DINO:
-        inputs = transformers.AutoImageProcessor.from_pretrained(name)(one, return_tensors="pt")
+        inputs = transformers.AutoImageProcessor.from_pretrained(name)(sample, return_tensors="pt")
         return transformers.AutoModel.from_pretrained(name)(**inputs).pooler_output[0]
-    return SentenceTransformer(name, device="cpu").encode(one, convert_to_tensor=True)
+    return SentenceTransformer(name, device="cpu").encode(sample, convert_to_tensor=True)
 
 
 @pytest.mark.parametrize("name", [RESNET, DINO, MINILM, BERT])
 def test_vectors_are_those_of_the_library(name: str) -> None:
     encoder, picture, text = load_encoder(name), as_bytes(photo(0)), "A Long text. " * 200
-    one, given, wrong = (
+    sample, given, wrong = (
         (photo(0), picture, text) if name in (RESNET, DINO) else (text, text, picture)
     )
     with torch.no_grad():
-        assert torch.cosine_similarity(encoder(given), reference(name, one), 0) > 0.99999
+        assert torch.cosine_similarity(encoder(given), reference(name, sample), 0) > 0.99999
     with pytest.raises(DataError, match=f"{name} is for"):
         encoder(wrong)
 
@@ -135,7 +135,7 @@ def test_a_graph_goes_from_the_sample_to_the_class(name: str, hierfl: Run) -> No
         (logits,) = graph.run(None, {key: tokens[key] for key in ("input_ids", "attention_mask")})
     else:
         assert "pictures of any size" in said
-        batches = (as_bytes(one).numpy()[None] for one in new)
+        batches = (as_bytes(sample).numpy()[None] for sample in new)
         logits = np.concatenate([graph.run(None, {"input": batch})[0] for batch in batches])
     probability, classes = torch.from_numpy(logits).softmax(1).max(1)
     scores = load_model("run").scores(new)

@@ -64,8 +64,10 @@ def test_no_sample_moves_the_sum_by_more_than_clip(scale: float) -> None:
 
 def test_noise_is_normal_and_of_the_size_that_was_asked_for() -> None:
     few = GaussianMechanism(rate=1e-9, clip=0.5, noise_multiplier=3.0, max_gradients=1000)
-    one = trainer(few, module=nn.Sequential(nn.Linear(6, 300), nn.Linear(300, 3)))
-    noise = np.concatenate([gradient(one, step) for step in range(1, 9)]).astype(np.float64)
+    private_trainer = trainer(few, module=nn.Sequential(nn.Linear(6, 300), nn.Linear(300, 3)))
+    noise = np.concatenate([gradient(private_trainer, step) for step in range(1, 9)]).astype(
+        np.float64
+    )
     noise *= 1e-9 * 40 / (3.0 * 0.5)
     assert stats.kstest(noise, "norm").pvalue > 0.001
     assert abs(noise.std() - 1) < 0.02
@@ -81,52 +83,58 @@ def test_each_sample_is_drawn_by_itself() -> None:
 
 def test_the_noise_is_that_of_secret_step_and_weights_and_of_nothing_public() -> None:
     mechanism = GaussianMechanism(rate=0.2, clip=1.0, noise_multiplier=1.0, max_gradients=1000)
-    one, other = trainer(mechanism), trainer(mechanism)
-    other.restore_state(one.export_state())
-    first = gradient(one, 1)
-    np.testing.assert_array_equal(first, gradient(one, 1))
-    np.testing.assert_array_equal(first, gradient(other, 1))
-    assert not np.array_equal(first, gradient(one, 2))
+    original, restored = trainer(mechanism), trainer(mechanism)
+    restored.restore_state(original.export_state())
+    first = gradient(original, 1)
+    np.testing.assert_array_equal(first, gradient(original, 1))
+    np.testing.assert_array_equal(first, gradient(restored, 1))
+    assert not np.array_equal(first, gradient(original, 2))
     assert not np.array_equal(first, gradient(trainer(mechanism), 1))  # all that is public is alike
-    one.model.weights[0] = np.nextafter(one.model.weights[0], np.float32(9))
-    assert np.abs(first - gradient(one, 1)).max() > 0.01  # noise that cancels would leave nothing
+    original.model.weights[0] = np.nextafter(original.model.weights[0], np.float32(9))
+    assert (
+        np.abs(first - gradient(original, 1)).max() > 0.01
+    )  # noise that cancels would leave nothing
 
 
 def test_a_sum_that_a_gpu_rounds_otherwise_gets_other_noise(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Two gradients with the same noise would tell what is between their sums."""
-    one = trainer(GaussianMechanism(rate=0.5, clip=1.0, noise_multiplier=1.0, max_gradients=2))
-    first, clipped_sum = gradient(one, 1), one._sum_clipped_gradients
+    private_trainer = trainer(
+        GaussianMechanism(rate=0.5, clip=1.0, noise_multiplier=1.0, max_gradients=2)
+    )
+    first, clipped_sum = gradient(private_trainer, 1), private_trainer._sum_clipped_gradients
 
     def rounded(chosen: np.ndarray, seed: int) -> torch.Tensor:
         total = clipped_sum(chosen, seed)
         return torch.nextafter(total, total + 1)
 
-    monkeypatch.setattr(one, "_sum_clipped_gradients", rounded)
-    assert np.abs(first - gradient(one, 1)).max() > 0.01
-    assert np.isnan(gradient(one, 2)).all()  # both have counted
+    monkeypatch.setattr(private_trainer, "_sum_clipped_gradients", rounded)
+    assert np.abs(first - gradient(private_trainer, 1)).max() > 0.01
+    assert np.isnan(gradient(private_trainer, 2)).all()  # both have counted
 
 
 def test_beyond_the_budget_there_is_no_gradient_but_a_repetition_is_free() -> None:
-    one = trainer(GaussianMechanism(rate=0.2, clip=1.0, noise_multiplier=1.0, max_gradients=2))
-    known = [gradient(one, 1), gradient(one, 2)]
-    assert np.isnan(gradient(one, 3)).all()
-    np.testing.assert_array_equal(gradient(one, 2), known[1])
-    again = trainer(one.mechanism)
-    again.restore_state(one.export_state())
+    private_trainer = trainer(
+        GaussianMechanism(rate=0.2, clip=1.0, noise_multiplier=1.0, max_gradients=2)
+    )
+    known = [gradient(private_trainer, 1), gradient(private_trainer, 2)]
+    assert np.isnan(gradient(private_trainer, 3)).all()
+    np.testing.assert_array_equal(gradient(private_trainer, 2), known[1])
+    again = trainer(private_trainer.mechanism)
+    again.restore_state(private_trainer.export_state())
     assert np.isnan(gradient(again, 3)).all()  # a restart gives no new budget
 
 
 @pytest.mark.parametrize("has_keys", [True, False], ids=["present", "0.2.0"])
 def test_a_restarted_device_that_goes_back_a_round_repeats_it_for_free(has_keys):
     mechanism = GaussianMechanism(0.2, 1.0, 1.0, max_gradients=4, repeatable_gradients=2)
-    one = trainer(mechanism)
-    gradient(one, 1)
-    earlier = one.export_state()
-    known = {step: gradient(one, step) for step in (2, 3)}
+    private_trainer = trainer(mechanism)
+    gradient(private_trainer, 1)
+    earlier = private_trainer.export_state()
+    known = {step: gradient(private_trainer, step) for step in (2, 3)}
     again = trainer(mechanism)
-    again.restore_state(one.export_state()[: None if has_keys else 40])
+    again.restore_state(private_trainer.export_state()[: None if has_keys else 40])
     again.restore_state(earlier)
     np.testing.assert_array_equal(gradient(again, 2), known[2])
     assert np.isfinite(gradient(again, 3)).all() == has_keys
@@ -160,11 +168,13 @@ def test_a_model_that_keeps_statistics_is_refused(module: nn.Module, said: str) 
 
 
 def test_a_model_that_mixes_nothing_is_tried_and_left_as_it_was() -> None:
-    one = trainer(ALL, module=nn.Sequential(nn.Linear(6, 4), nn.GroupNorm(2, 4), nn.Linear(4, 3)))
-    before = one.model.weights.copy()
-    one.check_gradient("pi-1")
-    np.testing.assert_array_equal(before, one.model.weights)
-    evaluated: Any = one.evaluate("loss")
+    private_trainer = trainer(
+        ALL, module=nn.Sequential(nn.Linear(6, 4), nn.GroupNorm(2, 4), nn.Linear(4, 3))
+    )
+    before = private_trainer.model.weights.copy()
+    private_trainer.check_gradient("pi-1")
+    np.testing.assert_array_equal(before, private_trainer.model.weights)
+    evaluated: Any = private_trainer.evaluate("loss")
     assert evaluated is None
 
 

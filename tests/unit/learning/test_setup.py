@@ -65,8 +65,8 @@ def test_a_device_with_few_samples_of_its_own_holds_out_none() -> None:
 
 
 def test_another_seed_holds_out_others() -> None:
-    one, other = (hold_out(1000, 0.1, seed)[1].tensors[1] for seed in (1, 2))
-    assert len(np.intersect1d(one, other)) < 30
+    first_split, second_split = (hold_out(1000, 0.1, seed)[1].tensors[1] for seed in (1, 2))
+    assert len(np.intersect1d(first_split, second_split)) < 30
 
 
 def test_the_test_set_is_out_of_sight_where_there_is_a_validation_set() -> None:
@@ -95,18 +95,22 @@ def random_halves() -> Data:
 def test_all_nodes_split_a_common_data_set_alike() -> None:
     config = load_config(None, [f"data.dataset={__name__}:random_halves"])
     cloud, device = load_node_data(config), load_node_data(config, "east-0")
-    for one, other in ((cloud.train, device.train), (cloud.test, device.test)):
-        assert one is not None and other is not None
-        assert torch.equal(one.get_batch(slice(None))[0], other.get_batch(slice(None))[0])
+    for cloud_part, device_part in ((cloud.train, device.train), (cloud.test, device.test)):
+        assert cloud_part is not None and device_part is not None
+        assert torch.equal(
+            cloud_part.get_batch(slice(None))[0], device_part.get_batch(slice(None))[0]
+        )
 
 
 def test_devices_with_a_common_data_set_have_tasks_of_their_own() -> None:
     config = load_config(None, ["data.dataset=digits"])
     data = load_node_data(config)
     facts = require_facts(data)
-    one, other = (make_trainer(config, name, data, facts).task for name in ("east-0", "east-1"))
-    one.teacher = "that of east-0"  # type: ignore[attr-defined]
-    assert not hasattr(other, "teacher") and not hasattr(data.task, "teacher")
+    first_task, second_task = (
+        make_trainer(config, name, data, facts).task for name in ("east-0", "east-1")
+    )
+    first_task.teacher = "that of east-0"  # type: ignore[attr-defined]
+    assert not hasattr(second_task, "teacher") and not hasattr(data.task, "teacher")
 
 
 @pytest.mark.parametrize("kind", ["{kind: iid}", "{kind: dirichlet}", "{kind: shards, classes: 5}"])

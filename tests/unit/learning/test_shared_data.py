@@ -126,7 +126,7 @@ def having(**attributes):
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "differ"),
+    ("cloud_module", "pi_module", "differ"),
     [
         (nn.ReLU(), nn.Tanh(), True),
         (nn.MaxPool1d(2), nn.AvgPool1d(2), True),
@@ -137,8 +137,9 @@ def having(**attributes):
         (nn.ReLU(inplace=True), nn.ReLU(), False),
     ],
 )
-def test_only_options_that_change_the_result_differ(one, other, differ) -> None:
+def test_only_options_that_change_the_result_differ(cloud_module, pi_module, differ) -> None:
     cloud, pi = (
-        EnvironmentFingerprint(options=collect_model_options(module)) for module in (one, other)
+        EnvironmentFingerprint(options=collect_model_options(module))
+        for module in (cloud_module, pi_module)
     )
     assert bool(cloud.describe_difference(pi, "pi")) == differ

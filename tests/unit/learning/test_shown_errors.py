@@ -101,7 +101,7 @@ def test_training_mode_is_named_once_with_its_cause(is_detector, caplog):
     inputs, classes = trainer.samples.get_batch(slice(None))
     expected = nn.functional.cross_entropy(trainer.model.module(inputs), classes).item()
     assert losses == pytest.approx([expected] * 2)
-    (record,) = (one for one in caplog.records if "training mode" in one.message)
+    (record,) = (logged for logged in caplog.records if "training mode" in logged.message)
     assert "boxes" in record.message
     assert record.levelname == ("INFO" if is_detector else "WARNING")
     assert len(trainer.check_state(is_final=False)) == (0 if is_detector else 1)
@@ -130,5 +130,5 @@ def test_a_device_says_that_its_last_model_is_damaged(tmp_path, caplog):
     folder.mkdir(parents=True)
     (folder / RunFiles.WEIGHTS).write_bytes(b"damaged")
     load_previous_model(trainer.task.config, trainer, "a", tmp_path)
-    (record,) = (one for one in caplog.records if one.levelname == "WARNING")
+    (record,) = (logged for logged in caplog.records if logged.levelname == "WARNING")
     assert f"a cannot continue with its model in {folder}: " in record.message

@@ -98,8 +98,8 @@ def test_reconstruction_is_the_squared_error_of_each_sample() -> None:
     model.weights[:] = 1.5
     found = evaluate_model(task, model, TensorSamples(inputs))
     assert found["mse"] == found["loss"] == pytest.approx(float((0.5 * inputs).square().mean()))
-    each = task.scores(model.module, inputs)["mse"]
-    assert torch.allclose(each, (0.5 * inputs).square().mean(1))
+    sample_errors = task.scores(model.module, inputs)["mse"]
+    assert torch.allclose(sample_errors, (0.5 * inputs).square().mean(1))
 
 
 def test_segmentation_is_mean_iou() -> None:
@@ -479,10 +479,10 @@ def test_balanced_classes_weigh_the_same(tmp_path):
     task = held["a"].task
     task.facts = facts
     outputs, labels = torch.eye(3), torch.arange(3)
-    each = torch.nn.functional.cross_entropy(outputs, labels, reduction="none")
+    sample_losses = torch.nn.functional.cross_entropy(outputs, labels, reduction="none")
     weights = torch.tensor([1 / 2, 1 / 17, 1.0])
     found = task.loss(torch.nn.Identity(), (outputs, labels))
-    assert torch.isclose(found, (each * weights).mean() * 20 / 3)
+    assert torch.isclose(found, (sample_losses * weights).mean() * 20 / 3)
     for wrong in ("task=regression", "task=reconstruction"):
         with pytest.raises(ConfigError, match=r"loss\.balance"):
             load_config(None, ["loss.balance=true", wrong])

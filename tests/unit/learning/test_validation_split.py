@@ -18,7 +18,7 @@ INPUTS = np.random.default_rng(0).normal(size=(900, 4)).round(4)
 
 
 def sides(node):
-    """Return the targets of the training samples, and those of the held-out ones."""
+    """Return the targets of the training samples and of the held-out samples."""
     return [set(part.get_batch(slice(None))[1].tolist()) for part in (node.train, node.test)]
 
 
@@ -87,8 +87,8 @@ def test_an_image_keeps_its_side_under_another_name(tmp_path):
 
 def test_the_seed_decides_and_few_samples_give_the_exact_share(load_own):
     data = Data((INPUTS[:40], np.arange(40.0)))
-    one, other = (sides(load_own(data, f"seed={seed}"))[1] for seed in (1, 2))
-    assert one != other and len(one) == len(other) == 8
+    first_split, second_split = (sides(load_own(data, f"seed={seed}"))[1] for seed in (1, 2))
+    assert first_split != second_split and len(first_split) == len(second_split) == 8
 
 
 def test_duplicates_share_a_side_and_frequent_inputs_are_on_both(load_own):

@@ -88,7 +88,10 @@ def hours(count, begin="2024-03-01", form="%d.%m.%Y %H:%M"):
 def test_counters_are_no_times(tmp_path):
     free = [1_800_000_000 - 997 * i for i in range(60)]
     write(
-        tmp_path / "a.csv", free=free, used=[-one + 3_000_000_000 for one in free], time=hours(60)
+        tmp_path / "a.csv",
+        free=free,
+        used=[-free_bytes + 3_000_000_000 for free_bytes in free],
+        time=hours(60),
     )
     data = read_csv(Csv(), tmp_path, "none", window=3)
     assert (len(data.train), data.columns) == (58, ("free", "used"))

@@ -32,7 +32,7 @@ def make_machine(parent, *settings, gathers=False):
 
 def play(machine, now, *happened):
     return [
-        action for one in (*happened, events.ClockTick()) for action in machine.handle(one, now)
+        action for event in (*happened, events.ClockTick()) for action in machine.handle(event, now)
     ]
 
 
@@ -79,7 +79,7 @@ def test_an_edge_without_enough_devices_is_released_after_a_heartbeat():
         play(cloud, 50, events.ReportedMissing(edge, frozenset([f"{edge}-0"])))
     assert cloud.list_waits(59) == [ChildWait("west", 60)]
     play(cloud, 60)
-    assert [one.standing for one in cloud.members.values()] == [
+    assert [member.standing for member in cloud.members.values()] == [
         MemberStanding.AWAITED,
         MemberStanding.RELEASED,
     ]
@@ -160,9 +160,9 @@ def test_failed_devices_are_dismissed_until_none_is_left_that_could_work():
     edge = make_machine("east", FAILOVER)
     play(edge, 1, events.RoundOpened([*edge.members], 1))
     play(edge, 2, *(events.ChildFailed(name, "disk full") for name in edge.members))
-    assert [one.in_round for one in edge.members.values()] == [False, False, True]
+    assert [member.in_round for member in edge.members.values()] == [False, False, True]
     play(edge, 3, events.RoundOpened([*edge.members], 1), events.RoundClosed(["east-1"]))
-    assert [one.failure for one in edge.members.values()] == ["disk full", "", "disk full"]
+    assert [member.failure for member in edge.members.values()] == ["disk full", "", "disk full"]
 
 
 def test_a_failed_device_is_dismissed_while_the_others_are_only_off():

@@ -18,14 +18,14 @@ keys = st.tuples(
 @pytest.mark.medium
 @given(keys, keys)
 def test_equal_keys_alone_give_equal_draws(
-    one: tuple[int, str, int, int, str], other: tuple[int, str, int, int, str]
+    first_key: tuple[int, str, int, int, str], second_key: tuple[int, str, int, int, str]
 ) -> None:
-    drawn = draw_random_bytes(make_keyed_generator(*one), 16).tobytes()
-    assert draw_random_bytes(make_keyed_generator(*one), 16).tobytes() == drawn
-    for i in range(len(one)):  # also where a single part of the key differs
-        mixed = (*one[:i], other[i], *one[i + 1 :])
+    drawn = draw_random_bytes(make_keyed_generator(*first_key), 16).tobytes()
+    assert draw_random_bytes(make_keyed_generator(*first_key), 16).tobytes() == drawn
+    for i in range(len(first_key)):  # also where a single part of the key differs
+        mixed = (*first_key[:i], second_key[i], *first_key[i + 1 :])
         again = draw_random_bytes(make_keyed_generator(*mixed), 16).tobytes()  # type: ignore[arg-type]
-        assert (again == drawn) == (mixed == one)
+        assert (again == drawn) == (mixed == first_key)
 
 
 @given(keys)
@@ -37,8 +37,14 @@ def test_draws_are_those_of_pcg64(key: tuple[int, str, int, int, str]) -> None:
 
 
 def test_the_parts_of_a_key_do_not_run_into_each_other() -> None:
-    one, other = make_keyed_generator(1, "ab", 2, 3, "c"), make_keyed_generator(1, "a", 2, 3, "bc")
-    assert draw_random_bytes(one, 16).tobytes() != draw_random_bytes(other, 16).tobytes()
+    first_generator, second_generator = (
+        make_keyed_generator(1, "ab", 2, 3, "c"),
+        make_keyed_generator(1, "a", 2, 3, "bc"),
+    )
+    assert (
+        draw_random_bytes(first_generator, 16).tobytes()
+        != draw_random_bytes(second_generator, 16).tobytes()
+    )
 
 
 def test_the_draws_are_frozen() -> None:

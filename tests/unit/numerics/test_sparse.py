@@ -72,7 +72,7 @@ def test_other_bytes_are_refused_or_mean_something(meant: np.ndarray, data: byte
 
 @pytest.mark.medium
 def test_for_small_d_and_k_exactly_what_encode_returns_is_read() -> None:
-    """Of all bits that a payload may hold; those of the signs all 0 or all 1."""
+    """Tries all bits that a payload may hold, with the sign bits all 0 or all 1."""
     sizes = [(d, k) for d in range(9) for k in range(d + 1)]
     for d, k in [*sizes, (16, 2), (13, 11), (24, 1), (20, 3)]:
         rare = min(k, d - k)

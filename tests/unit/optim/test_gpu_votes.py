@@ -26,7 +26,7 @@ DTYPES = [torch.float32, torch.float16]
 
 def run_votes(kind, devices, repeats, gpus=None, is_tied=False):
     """Return two nodes' weights after a round with votes, and the copies in each step of one."""
-    places = [(shape, dtype, one) for shape in SHAPES for dtype in DTYPES for one in devices]
+    places = [(shape, dtype, device) for shape in SHAPES for dtype in DTYPES for device in devices]
     places *= repeats
     copies = []
 
@@ -50,7 +50,7 @@ def run_votes(kind, devices, repeats, gpus=None, is_tied=False):
             optimizer.step()
             if gpus and name == "a":
                 copies.append(gpus.copies - before)
-        return {key: one.cpu() for key, one in net.state_dict().items()}
+        return {key: tensor.cpu() for key, tensor in net.state_dict().items()}
 
     return run_voted_round(kind, build, train, STEPS), copies[-STEPS:]
 
@@ -85,5 +85,5 @@ def test_a_joint_copy_is_bounded_in_size(monkeypatch):
     with imitate_gpus() as gpus:
         moved = joint_copies.copy_together(tensors, [GPU] * len(tensors))
         assert gpus.copies[GPU] == 4
-        assert all(one.device == GPU for one in moved)
+        assert all(tensor.device == GPU for tensor in moved)
         assert_close(joint_copies.copy_to_host(moved), tensors)

@@ -111,7 +111,7 @@ def test_closures_and_nested_steps_vote_once(kind, call):
 
 
 def test_a_scheduler_sets_the_rate():
-    def make_scheduled(parameters, wrap=lambda one: one):
+    def make_scheduled(parameters, wrap=lambda unwrapped: unwrapped):
         optimizer = wrap(make_sgd(parameters))
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
         optimizer.register_step_post_hook(lambda *_: scheduler.step())
@@ -340,7 +340,7 @@ def test_without_a_train_message_it_steps_alone_and_says_so_once(where, caplog):
     WARNED_IN_PROCESS.clear()
     with open_cluster(train, "a") as cluster:
         weights = train("a") if where == "no link" else cluster.train(kind="evaluate")["a"]
-    assert torch.equal(weights, train("a", lambda one: one))
+    assert torch.equal(weights, train("a", lambda unwrapped: unwrapped))
     assert caplog.text.count("steps alone") == 1
 
 

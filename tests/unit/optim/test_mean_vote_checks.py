@@ -28,10 +28,12 @@ def all_optimizers_vote():
 
 REPLIES = {
     "model": lambda net: net.state_dict(),
-    "differences": lambda net: {key: one - 1 for key, one in net.state_dict().items()},
+    "differences": lambda net: {key: tensor - 1 for key, tensor in net.state_dict().items()},
     "body": lambda net: net[0].state_dict(),
     "body and more": lambda net: net[0].state_dict() | {"variate": torch.ones(99)},
-    "body's differences": lambda net: {key: one - 1 for key, one in net[0].state_dict().items()},
+    "body's differences": lambda net: {
+        key: tensor - 1 for key, tensor in net[0].state_dict().items()
+    },
 }
 
 

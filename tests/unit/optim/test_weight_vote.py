@@ -132,9 +132,13 @@ def test_parameters_change_only_after_their_own_step_and_keep_their_mean(order):
 
     rounds = run_two_rounds(train)
     for key in ("0.weight", "2.weight"):
-        plain, voted = (sum(one[n][key] * EXAMPLES[n] / 100 for n in STEPS) for one in rounds)
+        plain, voted = (
+            sum(round_models[n][key] * EXAMPLES[n] / 100 for n in STEPS) for round_models in rounds
+        )
         assert (voted - plain).norm() < 0.1 * (plain - make_net().state_dict()[key]).norm()
-        plain, voted = ((one["a"][key] - one["b"][key]).norm() for one in rounds)
+        plain, voted = (
+            (round_models["a"][key] - round_models["b"][key]).norm() for round_models in rounds
+        )
         assert voted < 0.95 * plain
 
 
@@ -288,11 +292,11 @@ def test_the_arrays_of_different_records_are_never_mixed(gets_all_records):
             messages = []
             for name in "ab":
                 sent = "ab" if gets_all_records else name
-                heads = {one: ArrayRecord({one: torch.ones(3)}) for one in sent}
+                heads = {name: ArrayRecord({name: torch.ones(3)}) for name in sent}
                 messages += cluster.make_messages(name, **heads)
             replies = [*cluster.grid.send_and_receive(messages)]
     if gets_all_records:
-        assert not any(one.has_error() for one in replies)
+        assert not any(reply.has_error() for reply in replies)
         assert cluster.results == {"a": [-3] * 3, "b": [5] * 3}
     else:
         assert "a['a']" in replies[0].error.reason
@@ -327,10 +331,10 @@ def test_copies_of_the_model_are_not_kept_without_end():
             other = make_net()
             run_steps(other, SGD(other.parameters()), name, [0])
             copies.append(weakref.ref(other[0].weight))
-        assert sum(one() is not None for one in copies) <= MAX_WATCHED_MODELS
+        assert sum(reference() is not None for reference in copies) <= MAX_WATCHED_MODELS
         return net.state_dict()
 
     copies = []
     with open_voters(train, examples={"a": 1}) as cluster:
         cluster.train_model()
-        assert all(one() is None for one in copies)
+        assert all(reference() is None for reference in copies)

@@ -17,7 +17,9 @@ def test_a_device_moves_with_the_probability_to_any_other_edge():
     moves = [plan_move("a", round_, ["own", "last", "far"], "last") for round_ in range(3000)]
     shares = {edge: count / 3000 for edge, count in Counter(moves).items()}
     assert shares == pytest.approx({"own": 0.15, "last": 0.7, "far": 0.15}, abs=0.025)
-    assert moves[:50] == [plan_move("a", one, ["own", "last", "far"], "last") for one in range(50)]
+    assert moves[:50] == [
+        plan_move("a", number, ["own", "last", "far"], "last") for number in range(50)
+    ]
 
 
 def test_a_device_with_one_edge_stays():
@@ -26,7 +28,9 @@ def test_a_device_with_one_edge_stays():
 
 
 def test_nodes_must_agree_on_the_probability():
-    configs = [load_config(None, [f"mobility.probability={one}"]) for one in (0.1, 0.2)]
+    configs = [
+        load_config(None, [f"mobility.probability={probability}"]) for probability in (0.1, 0.2)
+    ]
     first, second = map(compute_config_digest, configs)
     assert first.find_differing_keys(second) == ("mobility.probability",)
 

@@ -60,7 +60,7 @@ def test_a_plan_agrees_with_its_algorithm_and_codec(name: str) -> None:
 @pytest.mark.some(2)
 @pytest.mark.parametrize("name", BUILT_IN_ALGORITHMS)
 def test_a_device_can_receive_the_decisions_of_a_large_cluster(name: str) -> None:
-    """Those of some algorithms grow with the number of ballots."""
+    """The decisions of some algorithms grow with the number of ballots."""
     edges = "edges=[{name: a, devices: 3}, {name: b, devices: 400}]"
     config = resolve_config(load_config(None, [f"algorithm.name={name}", edges]))
     plan = make_plan(config, Layout(("w",), ((100_000,),)), 0)
@@ -104,10 +104,10 @@ DEEP = 10 * TYPICAL_STEEPNESS
 def test_the_default_rate_suits_the_model(sets: list[str], rate: float, said: str) -> None:
     config = resolve_config(load_config(None, sets))
     again = resolve_config(read_config(config.to_yaml()))  # as a run folder has it
-    for each in (config, again):
-        assert make_lr_schedule(each, DEEP).lr == rate
-        assert said in describe_lr_adjustment(each, DEEP) and bool(said) == bool(
-            describe_lr_adjustment(each, DEEP)
+    for variant in (config, again):
+        assert make_lr_schedule(variant, DEEP).lr == rate
+        assert said in describe_lr_adjustment(variant, DEEP) and bool(said) == bool(
+            describe_lr_adjustment(variant, DEEP)
         )
     assert make_lr_schedule(
         config, MAX_STEEPNESS_FOR_DEFAULT_LR

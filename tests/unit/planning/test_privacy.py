@@ -49,7 +49,7 @@ def by_hand(rate: float, noise: float, steps: int, delta: float, *whole: float) 
         total = highest + math.log(math.fsum(math.exp(term - highest) for term in terms))
         epsilon = (
             steps * total / (order - 1)
-            + sum(order / (2 * one * one) for one in whole)
+            + sum(order / (2 * multiplier * multiplier) for multiplier in whole)
             + math.log1p(-1 / order)
             - (math.log(delta) + math.log(order)) / (order - 1)
         )

@@ -107,8 +107,8 @@ def test_no_other_number_of_edges_makes_a_round_shorter(devices: int) -> None:
     assert 1 <= best <= devices
 
     def round_s(edges: int) -> float:  # as if devices could be divided
-        each = devices / edges * (4 * 0.009 + 0.002)
-        return each + edges * 0.04
+        cluster_s = devices / edges * (4 * 0.009 + 0.002)
+        return cluster_s + edges * 0.04
 
     near = {min(devices, max(1, best + by)) for by in (-1, 0, 1)}
     assert min(near, key=round_s) == best

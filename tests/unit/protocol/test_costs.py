@@ -46,7 +46,9 @@ def reporter(
     made: Config, root: Path, *names: str
 ) -> tuple[CostReporter, dict[str, NodeCostMetrics]]:
     sent: dict[str, NodeCostMetrics] = {}
-    return CostReporter(made, names, lambda _, one: sent.update(one.costs), root=root), sent
+    return CostReporter(
+        made, names, lambda _, progress: sent.update(progress.costs), root=root
+    ), sent
 
 
 @pytest.mark.parametrize(
@@ -80,17 +82,17 @@ def test_watts_are_metered_or_estimated_or_left_out(
     )
     (tmp_path / "pi-1").write_text("4.25 W\n")
     made = config(f"watts: {{pi-*: 2}}\nmeter: {{pi-1: 'cat {tmp_path}/{{name}}'}}")
-    one, sent = reporter(made, tmp_path, "pi-1", "pi-2", "nano")
+    cost_reporter, sent = reporter(made, tmp_path, "pi-1", "pi-2", "nano")
     for name in ("pi-1", "pi-2", "nano") * 2:
-        one.add_compute_time(0.01, name)
+        cost_reporter.add_compute_time(0.01, name)
     with caplog.at_level(logging.INFO):
-        one.report()
-        each = {"cpu": 0.1, "memory": 300, "devices": 3, "gradient_s": 0.03}
-        assert sent["pi-1"] == each | {"watts": 4.25, "source": "meter"}
-        assert sent["pi-2"] == each | {"watts": 1.0, "source": "estimate"}
-        assert sent["nano"] == each
-        one.report()
-    assert sent["nano"] == each  # a slow device does not vote between every two reports
+        cost_reporter.report()
+        shared_costs = {"cpu": 0.1, "memory": 300, "devices": 3, "gradient_s": 0.03}
+        assert sent["pi-1"] == shared_costs | {"watts": 4.25, "source": "meter"}
+        assert sent["pi-2"] == shared_costs | {"watts": 1.0, "source": "estimate"}
+        assert sent["nano"] == shared_costs
+        cost_reporter.report()
+    assert sent["nano"] == shared_costs  # a slow device does not vote between every two reports
     (line,) = (line for line in caplog.messages if "no readable sensor for: " in line)
     assert all(word in line for word in ("temperature", "throttling", "energy"))
 
@@ -119,9 +121,9 @@ def test_a_bad_meter_is_left_out_with_one_warning(
     monkeypatch.setattr(costs, "METER_RETRY_S", 0.0)
     if "sleep" in command:
         monkeypatch.setattr(sensors, "COMMAND_TIMEOUT_S", 0.05)
-    one, sent = reporter(config(f"meter: {{nano: '{command}'}}"), tmp_path, "nano")
-    one.report()
-    one.report()
+    cost_reporter, sent = reporter(config(f"meter: {{nano: '{command}'}}"), tmp_path, "nano")
+    cost_reporter.report()
+    cost_reporter.report()
     (warning,) = (line.message for line in caplog.records if line.levelno == logging.WARNING)
     assert "meter of nano" in warning and why in warning
     assert sent["nano"].keys() & {"cpu", "memory", "watts", "source"} == {"cpu", "memory"}
@@ -129,10 +131,12 @@ def test_a_bad_meter_is_left_out_with_one_warning(
 
 @posix
 def test_a_meter_that_has_missed_a_reading_is_asked_at_the_next_report(tmp_path: Path) -> None:
-    one, sent = reporter(config(f"meter: {{nano: 'cat {tmp_path}/plug'}}"), tmp_path, "nano")
-    one.report()
+    cost_reporter, sent = reporter(
+        config(f"meter: {{nano: 'cat {tmp_path}/plug'}}"), tmp_path, "nano"
+    )
+    cost_reporter.report()
     (tmp_path / "plug").write_text("5")
-    one.report()
+    cost_reporter.report()
     assert sent["nano"]["watts"] == 5
 
 
@@ -140,8 +144,10 @@ def test_with_privacy_nothing_of_a_device_is_reported(tmp_path: Path) -> None:
     made, sent = config().model_copy(update={"privacy": Privacy(epsilon=8.0)}), list[CostsMessage]()
     for name in ("pi-1", "east"):
         below = {"pi-1": {"answer_s": 0.1}}
-        CostReporter(made, [name], lambda _, one: sent.append(one), below.copy, tmp_path).report()
-    assert [[*one.costs] for one in sent] == [["east"]]
+        CostReporter(
+            made, [name], lambda _, progress: sent.append(progress), below.copy, tmp_path
+        ).report()
+    assert [[*progress.costs] for progress in sent] == [["east"]]
 
 
 def test_an_edge_adds_how_long_devices_take_also_those_that_report_nothing() -> None:
@@ -180,6 +186,8 @@ def test_a_thousand_devices_fit_into_frames(tmp_path: Path) -> None:
     cost = dict.fromkeys(("cpu", "celsius", "watts", "gradient_s", "answer_s"), 1 / 3000)
     cost |= {"memory": 1 << 40, "throttled": "voltage", "crowded": False, "source": "estimate"}  # type: ignore[dict-item]
     below, sent = {f"{i:063}": cost for i in range(1000)}, list[CostsMessage]()
-    CostReporter(config(), ["east"], lambda _, one: sent.append(one), below.copy, tmp_path).report()
-    assert sum(len(one.costs) for one in sent) == 1001
-    assert max(len(encode_progress_json(one)) for one in sent) < MAX_FRAMING_BYTES
+    CostReporter(
+        config(), ["east"], lambda _, progress: sent.append(progress), below.copy, tmp_path
+    ).report()
+    assert sum(len(progress.costs) for progress in sent) == 1001
+    assert max(len(encode_progress_json(progress)) for progress in sent) < MAX_FRAMING_BYTES

@@ -104,8 +104,8 @@ def test_a_device_without_a_sum_adds_nothing_to_it() -> None:
 
 def test_sums_of_another_shape_or_too_many_are_left_out(caplog: pytest.LogCaptureFixture) -> None:
     half = np.zeros(MAX_EVALUATION_BYTES // 12)
-    each = {"a": found(1, 1.0, x=half), "b": found(5, 1.0, x=3.0), "c": found(2, 4.0, y=half)}
-    merged = merge_evaluations(each, False)
+    by_child = {"a": found(1, 1.0, x=half), "b": found(5, 1.0, x=3.0), "c": found(2, 4.0, y=half)}
+    merged = merge_evaluations(by_child, False)
     assert merged is not None and merged[0].sums["examples"] == 1
     assert len(merged[0].to_bytes()) <= MAX_EVALUATION_BYTES
     assert (

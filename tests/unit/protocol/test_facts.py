@@ -62,19 +62,21 @@ def test_large_values_with_small_deviations_keep_them() -> None:
 
 
 def test_labels_are_the_union() -> None:
-    one, other = (Facts(3, (2,), "float32", labels=labels) for labels in ((0, 2), (1,)))
-    merged = merge_facts({"a": one, "b": other})
+    facts_a, facts_b = (Facts(3, (2,), "float32", labels=labels) for labels in ((0, 2), (1,)))
+    merged = merge_facts({"a": facts_a, "b": facts_b})
     assert (merged.labels, merged.classes) == ((0, 1, 2), 3)
-    one, other = (Facts(3, (2,), "float32", labels=labels) for labels in (("cat",), ("ant", "cat")))
-    merged = merge_facts({"a": one, "b": other})
+    facts_a, facts_b = (
+        Facts(3, (2,), "float32", labels=labels) for labels in (("cat",), ("ant", "cat"))
+    )
+    merged = merge_facts({"a": facts_a, "b": facts_b})
     assert (merged.labels, merged.classes) == (("ant", "cat"), 2)
 
 
 def test_columns_are_matched_by_name() -> None:
-    one, other = facts(np.array([[1.0, 20.0]])), facts(np.array([[40.0, 3.0]]))
+    facts_a, facts_b = facts(np.array([[1.0, 20.0]])), facts(np.array([[40.0, 3.0]]))
     told = {
-        "a": replace(one, columns=("hour", "grams")),
-        "b": replace(other, columns=("Grams", "hour")),
+        "a": replace(facts_a, columns=("hour", "grams")),
+        "b": replace(facts_b, columns=("Grams", "hour")),
     }
     merged = merge_facts(told)
     assert merged.columns == ("Grams", "hour")
@@ -102,7 +104,10 @@ def test_a_column_of_words_has_one_column_for_each_word_of_all_nodes() -> None:
         )
         for name, area, word in (("a", 1.0, "Oslo"), ("b", 3.0, "Bern"))
     }
-    town = {name: replace(one, inputs=one.inputs.at([0, -1])) for name, one in town.items()}  # type: ignore[union-attr]
+    town = {
+        name: replace(node_facts, inputs=node_facts.inputs.at([0, -1]))
+        for name, node_facts in town.items()
+    }  # type: ignore[union-attr]
     merged = merge_facts(town)
     assert (merged.columns, merged.shape) == (("area", "town=Bern", "town=Oslo"), (3,))
     assert merged.mean is not None and merged.mean.tolist() == [2, 0, 0]
@@ -168,13 +173,13 @@ FACTS = st.builds(
 
 @pytest.mark.medium
 @given(FACTS)
-def test_the_wire_keeps_every_bit(one: Facts) -> None:
-    assert Facts.from_bytes(one.to_bytes()) == one
+def test_the_wire_keeps_every_bit(sent_facts: Facts) -> None:
+    assert Facts.from_bytes(sent_facts.to_bytes()) == sent_facts
 
 
 @given(FACTS, st.data())
-def test_no_bytes_of_a_peer_raise_anything_else(one: Facts, data: st.DataObject) -> None:
-    text = bytearray(one.to_bytes())
+def test_no_bytes_of_a_peer_raise_anything_else(sent_facts: Facts, data: st.DataObject) -> None:
+    text = bytearray(sent_facts.to_bytes())
     for _ in range(data.draw(st.integers(1, 3))):
         text[data.draw(st.integers(0, len(text) - 1))] = data.draw(st.integers(0, 255))
     with suppress(PayloadError):

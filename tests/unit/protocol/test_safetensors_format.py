@@ -1,4 +1,4 @@
-"""The files are byte for byte those of the library."""
+"""The files are byte for byte the same as the library's files."""
 
 from __future__ import annotations
 

@@ -84,9 +84,9 @@ def test_a_limit_of_one_s_own_holds_for_an_edge_s_devices_and_steps() -> None:
 
 def test_a_capped_child_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
-    one = SampleWeights(False, None, {1: "east-0", 2: "east-1"})
+    sample_weights = SampleWeights(False, None, {1: "east-0", 2: "east-1"})
     for _ in range(3):
-        one.cap_examples({1: 100, 2: 2**31})
+        sample_weights.cap_examples({1: 100, 2: 2**31})
     assert caplog.messages == [
         "east-1 reports 2147483648 samples; only 300 of them count, 3 times the median "
         "(data.max_examples)"
@@ -95,9 +95,9 @@ def test_a_capped_child_is_logged_once(caplog: pytest.LogCaptureFixture) -> None
 
 @pytest.mark.medium
 def test_all_nodes_agree_on_it() -> None:
-    one = load_config(None, [])
+    default_config = load_config(None, [])
     for sets in (["weights=equal"], ["data.max_examples=100"]):
-        assert compute_config_digest(one).find_differing_keys(
+        assert compute_config_digest(default_config).find_differing_keys(
             compute_config_digest(load_config(None, sets))
         )
 

@@ -34,15 +34,22 @@ def test_a_cluster_has_the_moments_and_counts_of_its_devices(scale: float) -> No
         "c": held(3, scale, ("x", "y"), "broken", "off"),
     }
     found, expected = merge_as_secure_sum(devices), merge_facts(devices)
-    for one, other in ((found.inputs, expected.inputs), (found.targets, expected.targets)):
-        assert one is not None and other is not None and one.count == other.count
-        np.testing.assert_allclose(one.mean, other.mean, rtol=1e-12)
-        np.testing.assert_allclose(one.m2, other.m2, rtol=1e-9)
+    for found_moments, expected_moments in (
+        (found.inputs, expected.inputs),
+        (found.targets, expected.targets),
+    ):
+        assert (
+            found_moments is not None
+            and expected_moments is not None
+            and found_moments.count == expected_moments.count
+        )
+        np.testing.assert_allclose(found_moments.mean, expected_moments.mean, rtol=1e-12)
+        np.testing.assert_allclose(found_moments.m2, expected_moments.m2, rtol=1e-9)
     plain = {"inputs": None, "targets": None}
     assert {**vars(found), **plain} == {**vars(expected), **plain}
 
 
 def test_a_devices_summary_reveals_none_of_its_statistics() -> None:
-    one, other = (held(rows, 1.0, ("x", "y"), "off", "on") for rows in (5, 60))
-    assert strip_statistics(one) == strip_statistics(other)
-    assert b"3." not in strip_statistics(one).to_bytes()
+    small, large = (held(rows, 1.0, ("x", "y"), "off", "on") for rows in (5, 60))
+    assert strip_statistics(small) == strip_statistics(large)
+    assert b"3." not in strip_statistics(small).to_bytes()

@@ -105,7 +105,7 @@ FILES: dict[str, list[bytes | None]] = {
 
 @pytest.mark.some(2)
 @pytest.mark.parametrize(
-    ("name", "content"), [(name, each) for name, all_ in FILES.items() for each in all_]
+    ("name", "content"), [(name, content) for name, all_ in FILES.items() for content in all_]
 )
 def test_any_other_file_is_read_or_refused_in_one_screen(
     name: str, content: bytes | None, whole: Path, hierfl: Run

@@ -45,8 +45,8 @@ def test_a_mapping_of_a_sweep_is_labelled_by_its_keys_that_vary(tmp_path: Path) 
         settings = [f"channel={value}" for value in values]
         parent = tmp_path / str(len(values))
         folders = [
-            write_run(parent / make_folder_name(one), [0.5], one, "runtime=memory")
-            for one in settings
+            write_run(parent / make_folder_name(setting), [0.5], setting, "runtime=memory")
+            for setting in settings
         ]
         return [run.label for run in label_seed_groups(load_run_results(folders))]
 

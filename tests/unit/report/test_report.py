@@ -1,4 +1,4 @@
-"""The report's figures are those of the run folder; the page needs nothing from outside."""
+"""The report's figures come from the run folder; the page needs nothing from outside."""
 
 from __future__ import annotations
 
@@ -118,7 +118,8 @@ def test_a_report_opens_with_the_result_and_the_main_chart(runs: list[Path]) -> 
     assert signs in opening and "accuracy against round" in opening and "<svg" in opening
 
     low, high = sorted(
-        (one["accuracy"], run.name) for one, run in zip(summaries, runs, strict=True)
+        (run_summary["accuracy"], run.name)
+        for run_summary, run in zip(summaries, runs, strict=True)
     )
     assert describe_result(load_run_results(runs)) == (
         f"The last accuracy ranges from {low[0]:.2%} ({low[1]}) to {high[0]:.2%} ({high[1]})."
@@ -200,11 +201,11 @@ def test_plots_are_written_in_each_format(hierfl: Run, runs: list[Path], ending:
 
 
 def test_the_metric_of_the_topology_is_the_first(runs: list[Path]) -> None:
-    one = load_run_result(runs[0])
-    assert list_metric_columns([one])[0] == "accuracy"
-    judged = one.config.model_copy(update={"evaluate": Evaluate(metric="recall", mode="max")})
-    rows = Metrics([{**row, "recall": 0.5} for row in one.metrics])
-    names = list_metric_columns([replace(one, config=judged, metrics=rows)])
+    result = load_run_result(runs[0])
+    assert list_metric_columns([result])[0] == "accuracy"
+    judged = result.config.model_copy(update={"evaluate": Evaluate(metric="recall", mode="max")})
+    rows = Metrics([{**row, "recall": 0.5} for row in result.metrics])
+    names = list_metric_columns([replace(result, config=judged, metrics=rows)])
     assert names[:2] == ["recall", "accuracy"]
 
 

@@ -16,7 +16,7 @@ FAST = {"answer_s": 0.01, "gradient_s": 0.008}
 
 
 def section(*node_costs: object) -> str:
-    rows = [{"round": 1, "accuracy": 0.5, "node_costs": one} for one in node_costs]
+    rows = [{"round": 1, "accuracy": 0.5, "node_costs": round_costs} for round_costs in node_costs]
     return render_costs_section([RunResult(Path(), CONFIG, Metrics(rows), None, label="run")])
 
 

@@ -112,7 +112,9 @@ def test_devices_that_share_a_process_are_slow_together(tmp_path: Path) -> None:
 def test_the_median_round_is_drawn_and_a_much_longer_one_is_offered(tmp_path: Path) -> None:
     lengths = {1: 9.0, 2: 1.0, 3: 5.0, 4: 1.2}
     devices = {"a": FAST, "b": (0.5, 0.01), "c": FAST}
-    rows = [row for one in lengths.items() for row in make_rows(devices, *one)]
+    rows = [
+        row for round_and_length in lengths.items() for row in make_rows(devices, *round_and_length)
+    ]
     html = render(tmp_path, rows)
     assert re.findall("<figcaption>Round (.*?)<", html) == ["4: 1.2 s", "3: 5 s"]
     assert "Round 4 is drawn because it has the median length" in html

@@ -101,7 +101,9 @@ def test_the_devices_of_a_disconnected_edge_are_unknown(tmp_path):
 
 def test_a_device_of_the_topology_may_be_added_to_the_certificates(tmp_path):
     config = load_config(None, [])
-    names = [one.name for one in make_certificates(config, tmp_path, add=["east/east-1"])]
+    names = [
+        certificate.name for certificate in make_certificates(config, tmp_path, add=["east/east-1"])
+    ]
     assert names.count("east-1") == 1
     with pytest.raises(ConfigError, match="already has a node east-1, below east"):
         make_certificates(config, tmp_path, add=["west/east-1"])

@@ -200,7 +200,7 @@ def test_a_child_can_report_only_the_nodes_below_it():
     open_usage_ledger(load_config(None, []), "cloud", ledger)
     claims = [("east-0", ""), ("west-0", ""), ("west-0", "west"), ("cloud", ""), ("stranger", "")]
     ledger.record_nodes_below("east", [pb.NodeUsage(name=a, parent=b) for a, b in claims])
-    assert [(one.name, one.parent) for one in ledger.take_entries()] == [("east-0", "east")]
+    assert [(entry.name, entry.parent) for entry in ledger.take_entries()] == [("east-0", "east")]
 
 
 def test_with_privacy_an_edge_records_nothing_of_its_devices():
@@ -239,4 +239,4 @@ def test_usage_that_is_sent_again_before_its_reply_counts_once() -> None:
         for _ in range(attempts):
             ledger.record_nodes_below("east", [pb.NodeUsage(name="pi", vote_steps=4)])
         ledger.record_reply("east", None, 1.0, None)
-    assert {one.name: one.vote_steps for one in ledger.take_entries()} == {"pi": 8, "east": 0}
+    assert {entry.name: entry.vote_steps for entry in ledger.take_entries()} == {"pi": 8, "east": 0}

@@ -79,7 +79,7 @@ def test_wrong_times():
 
 
 def test_a_run_is_continued_until_the_next_is_due(tmp_path):
-    """After a failure, the model is that of the last run that was finished."""
+    """After a failure, the model comes from the last run that was finished."""
     config = load_config(None, ["repeat={every: 1h}"])
     assert NextRun.from_config(config, tmp_path) == NextRun(config, tmp_path / "1")
     a_run(tmp_path, "1", done=True)

@@ -24,7 +24,7 @@ def row(round_: int, **more: object) -> dict[str, object]:
 def folder(tmp_path: Path, rows: list[dict[str, object]], summary: object = None) -> Path:
     config = make_config({"name": "attic", "edges": [{"name": "east", "devices": 3}]})
     (tmp_path / "config.yaml").write_text(config.to_yaml())
-    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(one) + "\n" for one in rows))
+    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     if summary is not None:
         (tmp_path / "summary.json").write_text(json.dumps(summary))
     return tmp_path
@@ -100,7 +100,7 @@ def test_damaged_lines_are_named_and_left_out(tmp_path: Path, line: str) -> None
     first, second = metrics.read_text().splitlines()
     metrics.write_text(f"{first}\n{line}\n{second}\n")
     run = load_run_result(tmp_path)
-    assert [one["round"] for one in run.metrics] == [1, 3]
+    assert [row["round"] for row in run.metrics] == [1, 3]
     assert run.damaged == ("line 2 of metrics.jsonl is damaged and is left out",)
 
 
@@ -151,9 +151,9 @@ def test_unknown_axes_and_columns_are_refused(tmp_path: Path, x: str, y: str) ->
 @pytest.mark.medium
 def test_runs_in_folders_of_the_same_name_have_different_labels(tmp_path: Path) -> None:
     folders = [tmp_path / name for name in ("a/first", "b/first", "b/second")]
-    for one in folders:
-        one.mkdir(parents=True)
-        folder(one, [row(1)])
+    for run_folder in folders:
+        run_folder.mkdir(parents=True)
+        folder(run_folder, [row(1)])
     assert [run.label for run in load_run_results(folders[1:])] == ["first", "second"]
     assert [run.label for run in load_run_results(folders)] == ["a/first", "b/first", "b/second"]
     assert [run.label for run in load_run_results(folders[:1] * 2)] == ["first", "first"]
@@ -162,4 +162,4 @@ def test_runs_in_folders_of_the_same_name_have_different_labels(tmp_path: Path) 
 def test_metrics_are_a_sequence_of_rows() -> None:
     metrics = Metrics([row(1), row(2), row(3)])
     assert len(metrics) == 3
-    assert [one["round"] for one in metrics[1:]] == [2, 3]
+    assert [row["round"] for row in metrics[1:]] == [2, 3]

@@ -25,10 +25,10 @@ def test_rounds_are_read_back(tmp_path: Path) -> None:
         made(5, (1, StepVoters(ALL))),
     ]
     record = StepRecordWriter(tmp_path, "east")
-    for each in rounds:
-        record.write_round("run", each)
+    for record in rounds:
+        record.write_round("run", record)
     path = tmp_path / "run" / "east.steps.jsonl"
-    assert read_step_record(path) == {each.round: each for each in rounds}
+    assert read_step_record(path) == {record.round: record for record in rounds}
     assert [*read_step_record(path)[5].get_voters(1).examples] == ["a", "b"], (
         "the order of the sums"
     )
@@ -63,7 +63,7 @@ def test_a_round_that_was_taken_again_replaces_the_first(tmp_path: Path) -> None
 
 
 def test_the_first_differing_step_is_found() -> None:
-    one = RoundRecord(1, "ab", {1: StepVoters(ALL)}, [1, 2, 3])
-    assert one.find_first_difference(one) is None
-    assert one.find_first_difference(RoundRecord(1, "ab", one.voters_by_step, [1, 0, 0])) == 2
-    assert one.find_first_difference(RoundRecord(1, "cd", one.voters_by_step, [1, 2, 3])) == 0
+    record = RoundRecord(1, "ab", {1: StepVoters(ALL)}, [1, 2, 3])
+    assert record.find_first_difference(record) is None
+    assert record.find_first_difference(RoundRecord(1, "ab", record.voters_by_step, [1, 0, 0])) == 2
+    assert record.find_first_difference(RoundRecord(1, "cd", record.voters_by_step, [1, 2, 3])) == 0

@@ -17,7 +17,7 @@ def test_the_same_accuracy_needs_a_tenth_of_the_payload(hierfl: Run, options: li
         results.append(
             run(f"{name}/topology.yaml", runtime="memory", out=f"{name}/run", progress=False)
         )
-    vote, metered = (one.bytes["device_up"] + one.bytes["device_down"] for one in results)
+    vote, metered = (result.bytes["device_up"] + result.bytes["device_down"] for result in results)
     assert metered < vote / 10
     assert results[1].summary["accuracy"] > results[0].summary["accuracy"] - 0.02
 

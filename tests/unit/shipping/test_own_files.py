@@ -199,15 +199,15 @@ def test_each_host_gets_the_path_of_its_data() -> None:
 
 
 def test_requirements_are_installed_and_changes_are_detected() -> None:
-    one, other = (
+    unpinned, pinned = (
         InstallPackage("w", b"", b"", ("pandas",)),
         InstallPackage("w", b"", b"", ("pandas>=2",)),
     )
     assert (
         len(
             {
-                one.compute_fingerprint(),
-                other.compute_fingerprint(),
+                unpinned.compute_fingerprint(),
+                pinned.compute_fingerprint(),
                 InstallPackage("w", b"", b"").compute_fingerprint(),
             }
         )
@@ -268,4 +268,4 @@ def test_a_flower_app_travels_whole_and_is_found_there(folder: Path) -> None:
     for service in services.values():
         assert "app.path=/code/app" in service["command"]
         assert "./app/data.csv:/code/app/data.csv:ro" in service["volumes"]
-        assert not any(":/data" in each for each in service["volumes"])
+        assert not any(":/data" in volume for volume in service["volumes"])

@@ -21,7 +21,9 @@ def test_each_role_gets_what_it_needs() -> None:
     sets = ["data.dataset=digits", "data.encoder=owner/net", "metrics.tensorboard=true"]
     config = load_config(None, sets)
     needs = {role: find_requirements(config, [role]) for role in ("cloud", "edge", "device")}
-    assert {role: (one.extras, one.encoder) for role, one in needs.items()} == {
+    assert {
+        role: (role_needs.extras, role_needs.encoder) for role, role_needs in needs.items()
+    } == {
         "cloud": (("digits", "pretrained", "tensorboard"), "owner/net"),
         "edge": ((), None),
         "device": (("digits", "pretrained"), "owner/net"),

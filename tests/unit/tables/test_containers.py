@@ -47,7 +47,9 @@ def to_objects(rows):
 
 
 def to_json_lines(rows):
-    lines = (json.dumps(one, default=str, ensure_ascii=False) + "\n" for one in to_objects(rows))
+    lines = (
+        json.dumps(record, default=str, ensure_ascii=False) + "\n" for record in to_objects(rows)
+    )
     return "".join(lines).encode()
 
 
@@ -320,7 +322,7 @@ def test_each_row_of_a_long_table_has_the_last_readings(tmp_path, hold):
     ]
     expected = []
     for minute in range(int(min(readings)[0] // 60), int(max(readings)[0] // 60) + 1):
-        earlier = sorted(one for one in readings if one[0] < 60 * (minute + 1))
+        earlier = sorted(reading for reading in readings if reading[0] < 60 * (minute + 1))
         last = {name: (at // 60, value) for at, name, value in earlier}
         cells = [
             value

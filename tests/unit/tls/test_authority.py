@@ -51,10 +51,12 @@ def contents(folder: Path) -> dict[str, bytes]:
 
 def test_the_files_that_are_created(tmp_path: Path) -> None:
     made = make_certificates(CONFIG, tmp_path / "a" / "b", now=NOW)
-    assert [one.name for one in made] == ["ca", *NODES]
-    assert all(one.is_new for one in made)
+    assert [certificate.name for certificate in made] == ["ca", *NODES]
+    assert all(certificate.is_new for certificate in made)
     assert made[0].valid_until == NOW + timedelta(days=CA_VALIDITY_DAYS)
-    assert {one.valid_until for one in made[1:]} == {NOW + timedelta(days=NODE_VALIDITY_DAYS)}
+    assert {certificate.valid_until for certificate in made[1:]} == {
+        NOW + timedelta(days=NODE_VALIDITY_DAYS)
+    }
     files = {f"{name}.{kind}" for name in ["ca", *NODES] for kind in ("crt", "key")}
     files |= {f"{name}.{kind}" for name in NODES if name != "cloud" for kind in ("ssh", "pub")}
     assert set(contents(tmp_path / "a" / "b")) == {*files, ".gitignore"}
@@ -127,8 +129,10 @@ def test_another_implementation_agrees(tmp_path: Path) -> None:
 def test_made_again_nothing_changes(folder: Path) -> None:
     before = contents(folder)
     made = make_certificates(CONFIG, folder, days=7, now=NOW + timedelta(days=10))
-    assert not any(one.is_new for one in made)
-    assert {one.valid_until for one in made[1:]} == {NOW + timedelta(days=NODE_VALIDITY_DAYS)}
+    assert not any(certificate.is_new for certificate in made)
+    assert {certificate.valid_until for certificate in made[1:]} == {
+        NOW + timedelta(days=NODE_VALIDITY_DAYS)
+    }
     assert contents(folder) == before
 
 
@@ -138,7 +142,7 @@ def test_missing_files_are_created(folder: Path) -> None:
         update={"edges": (*CONFIG.edges, Edge(name="north", devices=("north-0",)))}
     )
     made = make_certificates(more, folder, now=NOW)
-    assert [one.name for one in made if one.is_new] == ["north", "north-0"]
+    assert [certificate.name for certificate in made if certificate.is_new] == ["north", "north-0"]
     assert {name: contents(folder)[name] for name in before} == before
     NodeIdentity.from_folder(folder, "north-0", NOW)
 
@@ -150,7 +154,7 @@ def test_renewed_certificates_are_for_the_same_keys(folder: Path) -> None:
     (folder / "east.key").unlink()
     later = NOW + timedelta(days=300)
     made = make_certificates(CONFIG, folder, renew=True, days=90, now=later)
-    assert [one.name for one in made if one.is_new] == NODES
+    assert [certificate.name for certificate in made if certificate.is_new] == NODES
     after = contents(folder)
     for name in NODES:
         assert load(folder, name).public_key() == keys[name]

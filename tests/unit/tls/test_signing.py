@@ -25,18 +25,18 @@ def certs(tmp_path: Path) -> Path:
 
 
 def test_a_signature_is_of_one_child_and_one_statement(certs: Path) -> None:
-    one, other = signer(certs, "east-0"), signer(certs, "east-1")
-    signature = one.sign(b"statement")
-    other.verify_sibling("east-0", "east", one.certificate, signature, b"statement")
+    sender, receiver = signer(certs, "east-0"), signer(certs, "east-1")
+    signature = sender.sign(b"statement")
+    receiver.verify_sibling("east-0", "east", sender.certificate, signature, b"statement")
     for name, certificate, signed, statement in (
-        ("east-0", one.certificate, signature, b"another"),
-        ("east-0", other.certificate, signature, b"statement"),
-        ("east-2", one.certificate, signature, b"statement"),
+        ("east-0", sender.certificate, signature, b"another"),
+        ("east-0", receiver.certificate, signature, b"statement"),
+        ("east-2", sender.certificate, signature, b"statement"),
         ("east-0", b"", b"", b"statement"),
         ("east-0", signer(certs, "east").certificate, signature, b"statement"),
     ):
         with pytest.raises(PayloadError, match="a key of east-"):
-            other.verify_sibling(name, "east", certificate, signed, statement)
+            receiver.verify_sibling(name, "east", certificate, signed, statement)
 
 
 def test_a_child_that_has_taken_a_free_name_signs_for_its_own_parent(certs: Path) -> None:
@@ -51,9 +51,9 @@ def test_another_ca_and_an_expired_certificate_are_refused(certs: Path, tmp_path
     then = datetime.now(UTC) - timedelta(days=400)
     for folder, now in ((tmp_path / "other", None), (tmp_path / "old", then)):
         make_certificates(load_config(None, []), folder, now=now)
-        one = signer(folder, "east-0", now)
-        other = signer(certs, "east-1") if now is None else signer(folder, "east-1", now)
+        sender = signer(folder, "east-0", now)
+        receiver = signer(certs, "east-1") if now is None else signer(folder, "east-1", now)
         with pytest.raises(PayloadError, match="a key of east-0"):
-            other.verify_sibling(
-                "east-0", "east", one.certificate, one.sign(b"statement"), b"statement"
+            receiver.verify_sibling(
+                "east-0", "east", sender.certificate, sender.sign(b"statement"), b"statement"
             )

@@ -19,8 +19,10 @@ class RandomCropAndFlip(nn.Module):
             rows, columns = torch.randint(2 * PADDING + 1, (2, count, 1)) + torch.arange(size)
             columns = torch.where(torch.rand(count, 1) < 0.5, columns.flip(1), columns)
             padded = nn.functional.pad(pictures, [PADDING] * 4)
-            each = torch.arange(count).view(-1, 1, 1)
-            pictures = padded[each, :, rows[:, :, None], columns[:, None, :]].permute(0, 3, 1, 2)
+            picture_indices = torch.arange(count).view(-1, 1, 1)
+            pictures = padded[picture_indices, :, rows[:, :, None], columns[:, None, :]].permute(
+                0, 3, 1, 2
+            )
         return pictures.contiguous(memory_format=torch.channels_last)  # pooling is faster so
 
 

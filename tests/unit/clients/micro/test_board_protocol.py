@@ -1,4 +1,4 @@
-"""The bytes in docs/micro-protocol.md are those of the gateway and the client.
+"""The bytes in docs/micro-protocol.md are the bytes of the gateway and the client.
 
 After a deliberate change, run this file as a script in an empty folder: it prints the new bytes.
 """

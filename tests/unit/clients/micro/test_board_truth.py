@@ -47,7 +47,7 @@ class Twins:
     Args:
         root: the folder of the data; rows are written unless it has some.
         task: the task.
-        data: keys of the section `data`, and `csv` those of its reader.
+        data: keys of the section `data`, and under `csv` the keys of its reader.
     """
 
     def __init__(self, root: Path, task: str, data: dict = {}, csv: dict = {}, **keys: object):  # noqa: B006
@@ -224,7 +224,9 @@ def test_ballots_are_the_algorithm_s_of_pytorch_s_gradients(
         size = algorithm.sizes().ballot
         assert ballot[-size:] == expected[-size:]
         if ballot[:-size]:
-            scales = [algorithm.scales_codec.decode(one[:-size]) for one in (ballot, expected)]
+            scales = [
+                algorithm.scales_codec.decode(payload[:-size]) for payload in (ballot, expected)
+            ]
             np.testing.assert_allclose(*scales, rtol=1e-3)
         np.testing.assert_allclose(
             twins.board.client.trainer.state, next(iter(state.values())), atol=1e-4

@@ -109,7 +109,7 @@ class BoardOwner:
     """A program around the library, with a table of rows, files in memory, and a clock.
 
     Attributes:
-        first_row: the number of rows that the log has dropped before those of the table.
+        first_row: the number of rows that the log has dropped before the rows of the table.
         bytes_until_cut: so many more bytes reach the files.
         statuses: what the polls have returned, other than OK and WORKING.
         reads: the number of rows and of pieces of files that the last poll has read.

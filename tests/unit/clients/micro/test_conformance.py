@@ -211,7 +211,9 @@ def client(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ClientPro
 def test_the_bytes_of_the_protocol_s_page(client: ClientProcess) -> None:
     (client.data / "rows.csv").write_text("x,y\n1,2\n3,6\n1,2\n3,6\n")
     text = PAGE.read_text().partition("## The bytes of a run")[2]
-    frames = [bytes.fromhex(one) for one in re.findall(r"^[<>] (.*(?:\n +.*)*)", text, re.M)]
+    frames = [
+        bytes.fromhex(hex_text) for hex_text in re.findall(r"^[<>] (.*(?:\n +.*)*)", text, re.M)
+    ]
     assert len(frames) > 20
     client.start()
     for request, reply in zip(frames[::2], frames[1::2], strict=True):

@@ -29,7 +29,7 @@ def configure(root: Path, csv: dict, task: str = "classification", **data: Any) 
 def read_samples(config: Config, is_local: bool = False) -> tuple[np.ndarray, tuple[str, ...]]:
     write_board_folder(config, "b-1", Path("board"), BoardOptions(is_local=is_local))
     settings = json.loads(Path("board/settings.json").read_text())
-    Path("summary.bin").unlink(missing_ok=True)  # that of an earlier call
+    Path("summary.bin").unlink(missing_ok=True)  # the summary of an earlier call
     board = BoardInProcess(Path("board", settings["data"]))
     labels = summarize_board_data(config, board.request).labels
     return board.read_samples(False), labels

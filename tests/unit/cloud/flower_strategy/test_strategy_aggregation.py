@@ -27,7 +27,8 @@ class Watching(FedAvg):
     def aggregate_train(self, server_round, replies):
         contents = [reply.content for reply in replies]
         return None, {
-            one["edge"]["name"]: one["arrays"]["weight"].numpy().item() for one in contents
+            content["edge"]["name"]: content["arrays"]["weight"].numpy().item()
+            for content in contents
         }
 
 

@@ -35,7 +35,7 @@ def test_the_record_is_the_state_dict_in_float32(model, record):
 
 def test_other_vectors_come_back_without_a_warning(model):
     records = ModelRecords(model)
-    vectors = [np.arange(one.d, dtype="f4") for one in (model.layout, model.buffer_layout)]
+    vectors = [np.arange(layout.d, dtype="f4") for layout in (model.layout, model.buffer_layout)]
     record = records.make_record(*vectors)
     assert record["2.weight"].numpy().tolist() == [[0, 1], [2, 3]]
     np.testing.assert_equal(records.read_record(record), vectors)

@@ -33,7 +33,7 @@ from tests.unit.cloud.views.events import CONFIG, FORECAST, evaluated, finished,
 
 def states(state: RunState) -> dict[str, str]:
     edges = content.build_current_values(state)["edges"]
-    return {one["name"]: one["state"] for edge in edges for one in (edge, *edge["devices"])}
+    return {node["name"]: node["state"] for edge in edges for node in (edge, *edge["devices"])}
 
 
 def training(date: Callable[[], float] = lambda: 100.0) -> RunState:
@@ -85,7 +85,7 @@ def test_a_node_is_missing_from_its_disconnection_until_it_returns() -> None:
     state.handle(here("west", "west-1"))
     assert states(state)["west-1"] == "missing"
     west = content.build_current_values(state)["edges"][1]
-    assert [one["since"] for one in west["devices"]] == [None, 200.0, None]
+    assert [device["since"] for device in west["devices"]] == [None, 200.0, None]
     state.handle(here("west"))
     state.handle(EdgePresence("east", False))
     assert states(state)["west-1"] == "voting"
@@ -141,7 +141,7 @@ def test_nodes_that_leave_after_the_end_are_not_missing() -> None:
     state.close()
     changes = state.get_changes_since(position)
     assert changes is not None
-    assert [content.convert_change_to_message(one)[0] for one in changes] == [
+    assert [content.convert_change_to_message(change)[0] for change in changes] == [
         "event",
         "done",
         "bye",
@@ -222,9 +222,9 @@ def test_of_devices_that_may_leave_only_those_that_have_joined_are_shown() -> No
     assert content.build_current_values(state)["edges"][0]["devices"] == []
     for missing in (("e-0", "e-2"), ("e-0", "e-1", "e-2")):
         state.handle(EdgeProgress("e", DevicesAttached(3 - len(missing), 3, missing)))
-    assert [one["name"] for one in content.build_current_values(state)["edges"][0]["devices"]] == [
-        "e-1"
-    ]
+    assert [
+        device["name"] for device in content.build_current_values(state)["edges"][0]["devices"]
+    ] == ["e-1"]
 
 
 def patched(old: Any, news: Any) -> Any:

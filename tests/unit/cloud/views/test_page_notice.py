@@ -142,7 +142,7 @@ def test_a_device_is_shown_at_the_edge_where_it_takes_part() -> None:
     run.show(RoundEvaluated(replace(evaluated(2).metrics, away={"west-0": "east"})))
     now = run.show(EdgeProgress("east", StepDone(3, 1, 20.0, 4, 0)))
     east, west = now["edges"]
-    assert [one["name"] for one in west["devices"]] == ["west-1", "west-2"]
+    assert [device["name"] for device in west["devices"]] == ["west-1", "west-2"]
     guest = east["devices"][3]
     assert (guest["name"], guest["state"], guest["home"]) == ("west-0", "voting", "west")
     assert (east["voters"], east["awake"]) == (4, 4)
@@ -181,7 +181,10 @@ def test_a_link_has_the_limits_of_its_role_and_its_own() -> None:
     links = "links={device: {delay: 20ms}, nodes: {east-1: {loss: 0.1}}}"
     east = ClockedRun(load_config(None, [links])).show()["edges"][0]
     assert east["limits"] == ""
-    assert [one["limits"] for one in east["devices"][:2]] == ["delay 20ms", "delay 20ms, loss 0.1"]
+    assert [device["limits"] for device in east["devices"][:2]] == [
+        "delay 20ms",
+        "delay 20ms, loss 0.1",
+    ]
 
 
 def test_the_notice_of_a_finished_run_is_its_result() -> None:

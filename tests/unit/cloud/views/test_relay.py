@@ -75,5 +75,7 @@ def test_the_cloud_never_waits_for_a_stalled_reader(tmp_path: Path) -> None:
 def test_the_receiver_ends_without_any_sender() -> None:
     others = set(threading.enumerate())
     with receive_events(View()):
-        (receiver,) = (one for one in set(threading.enumerate()) - others if one.name == "events")
+        (receiver,) = (
+            thread for thread in set(threading.enumerate()) - others if thread.name == "events"
+        )
     assert not receiver.is_alive()

@@ -51,7 +51,7 @@ def test_a_short_gap_is_bridged(instead: dict | None) -> None:
 
 @pytest.mark.parametrize(
     ("missed", "instead"),
-    [*((range(12, 40), one) for one in NO_READINGS), (range(30), {}), (range(32, 61), {})],
+    [*((range(12, 40), reading) for reading in NO_READINGS), (range(30), {}), (range(32, 61), {})],
 )
 def test_a_long_gap_is_filled_and_marked(missed: range, instead: dict | None) -> None:
     energy = report_plug(missed, instead).summarize_energy(60)

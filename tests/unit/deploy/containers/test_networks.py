@@ -136,7 +136,11 @@ def test_many_parents_keep_their_own_networks_outside_dockers_pools(topology):
 
 def collect_subnets(tree):
     networks = tree["networks"].values()
-    return {ip_network(each["ipam"]["config"][0]["subnet"]) for each in networks if "ipam" in each}
+    return {
+        ip_network(network["ipam"]["config"][0]["subnet"])
+        for network in networks
+        if "ipam" in network
+    }
 
 
 def test_the_networks_of_the_page_and_the_internet_count_too():

@@ -403,7 +403,7 @@ def test_a_missing_gpu_or_exporter_library_is_a_failure(monkeypatch: pytest.Monk
     monkeypatch.setitem(sys.modules, "wandb", None)
     needs = ["device={east-0: 'cuda:1'}", "metrics={wandb: mine, tensorboard: false}"]
     config = resolve_config(load_config(None, [*TINY, *needs]))
-    found = {one.subject: one for one in run_checks(config, None)}
+    found = {finding.subject: finding for finding in run_checks(config, None)}
     assert found["compute device"].severity == found["metrics.wandb"].severity == "failure"
     assert "east-0 cannot use cuda:1: this machine has 1 GPU" in found["compute device"].text
     assert found["metrics.wandb"].remedy == format_pip_command("hierfl[wandb]")
@@ -470,8 +470,8 @@ def test_the_devices_of_one_process(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     model = workload.try_build_model(config, held)
     assert data.severity == "ok" and model is not None
     forked, shared = (
-        workload.estimate_memory_bytes(one, one.tree.devices, model, held)
-        for one in (apart, config)
+        workload.estimate_memory_bytes(variant, variant.tree.devices, model, held)
+        for variant in (apart, config)
     )
     assert forked > 60 * FORKED_PROCESS_BYTES["device"] > 10 * shared
     found = grades(run_checks(config, "box"))

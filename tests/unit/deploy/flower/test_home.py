@@ -17,7 +17,7 @@ def test_without_flwr_home_flowers_folder_is_in_the_users_home(
     monkeypatch.setenv("FLWR_HOME", "")
     if not is_empty:
         monkeypatch.delenv("FLWR_HOME")
-    for name in ("HOME", "USERPROFILE"):  # the second is that of Windows
+    for name in ("HOME", "USERPROFILE"):  # the second is the name on Windows
         monkeypatch.setenv(name, str(tmp_path))
     assert get_flower_home() == tmp_path / ".flwr"
 

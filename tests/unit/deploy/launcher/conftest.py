@@ -17,7 +17,7 @@ def federation(tmp_path: Path) -> Iterator[Launch]:
         return started[-1]
 
     yield launch
-    for one in started:
-        one.launcher.kill()
-        one.launcher.communicate()
-        one.listener.close()
+    for process in started:
+        process.launcher.kill()
+        process.launcher.communicate()
+        process.listener.close()

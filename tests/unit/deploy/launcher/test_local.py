@@ -195,7 +195,7 @@ def test_the_nodes_of_a_run_share_a_secret_that_ps_does_not_show(
     for _ in range(2):
         run_local(load_config(None), out=tmp_path)
     secrets = [{command.environment[RUN_SECRET_VARIABLE] for command in run} for run in runs]
-    assert [len(each) for each in secrets] == [1, 1] and secrets[0] != secrets[1]
+    assert [len(run_secrets) for run_secrets in secrets] == [1, 1] and secrets[0] != secrets[1]
     for secret, run in zip(secrets, runs, strict=True):
         assert len(run) > 2 and not any(secret & {*command.arguments} for command in run)
 

@@ -29,7 +29,7 @@ def list_started(lab: Path) -> list[str]:
 
 def list_left(lab: Path) -> list[str]:
     folders = [lab / name for name in ("state-trials", "config-trials", "run")]
-    return [file.name for one in folders for file in one.rglob("*") if file.is_file()]
+    return [file.name for folder in folders for file in folder.rglob("*") if file.is_file()]
 
 
 @needs_root

@@ -21,7 +21,7 @@ from tests.local_host import CONFIG
 
 
 def read_wheel(content):
-    """Return a wheel's files, and its dependencies without those of extras."""
+    """Return a wheel's files, and its dependencies without the dependencies of extras."""
     with zipfile.ZipFile(io.BytesIO(content)) as archive:
         files = {name: archive.read(name) for name in archive.namelist()}
     (metadata,) = (files[name] for name in files if name.endswith("/METADATA"))

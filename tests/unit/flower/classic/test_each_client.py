@@ -40,7 +40,7 @@ MODELS = [
 ]
 REFUSAL = fl.Status(fl.Code.EVALUATE_NOT_IMPLEMENTED, "no")  # with fit's own, Flower sends no model
 EXCHANGES = [
-    *((fl.FitIns(one, VALUES), fl.FitRes(OK, one, 0, VALUES), "fit") for one in MODELS),
+    *((fl.FitIns(model, VALUES), fl.FitRes(OK, model, 0, VALUES), "fit") for model in MODELS),
     (FIT, fl.FitRes(REFUSAL, MODELS[0], -1, VALUES), "fit"),
     (fl.EvaluateIns(MODELS[2], {}), fl.EvaluateRes(OK, np.inf, 0, VALUES), "evaluate"),
     (fl.GetPropertiesIns(VALUES), fl.GetPropertiesRes(OK, VALUES), "get_properties"),
@@ -81,7 +81,7 @@ def test_an_exempt_array_is_not_rounded_beside_one_that_is():
         arrays = [WEIGHTS, -WEIGHTS]
         for shift in range(1, 4):
             instruction = fl.FitIns(fl.ndarrays_to_parameters(arrays), {})
-            arrays = [one + np.roll(WEIGHTS, shift) / 100 for one in arrays]
+            arrays = [array + np.roll(WEIGHTS, shift) / 100 for array in arrays]
             _, result = client.exchange(instruction, make_result(arrays, 1))
         received = fl.parameters_to_ndarrays(result.parameters)
         assert [*map(np.array_equal, received, arrays)] == [False, True]

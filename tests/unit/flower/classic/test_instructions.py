@@ -32,7 +32,7 @@ def read():
     ],
 )
 def test_rounds_are_numbered(read, instructions, rounds):
-    assert "".join(read(*one).metadata.group_id for one in instructions) == rounds
+    assert "".join(read(*instruction).metadata.group_id for instruction in instructions) == rounds
 
 
 def test_instructions_with_their_own_configs_share_one_model(read):

@@ -54,7 +54,7 @@ class Federation:
             assert not context.state and not any("hierfl" in key for key in message.content)
             self.seen[index] = message.content["arrays"].to_numpy_ndarrays()
             arrays = fit(index, message.content["arrays"].to_numpy_ndarrays())
-            record = ArrayRecord([np.asarray(one) for one in arrays])
+            record = ArrayRecord([np.asarray(array) for array in arrays])
             metrics = MetricRecord({"num-examples": self._weigh(index)})
             return Message(RecordDict({"arrays": record, "metrics": metrics}), reply_to=message)
 
@@ -79,7 +79,7 @@ class Federation:
             requests = self.server.encode_requests(messages)
             replies = self.link.send_and_receive(messages)
             for indices, averager in averagers.items():
-                averager.average(messages, [replies[one] for one in indices], "num-examples")
+                averager.average(messages, [replies[index] for index in indices], "num-examples")
             assert all(map(self.server.decode_reply, replies, requests))
         else:
             replies = self.grid.send_and_receive(messages)

@@ -70,22 +70,29 @@ def test_any_arrays_arrive_with_their_shapes_dtypes_zeros_and_signs(data):
     for _ in range(3):
         models = {0: model, 1: data.draw(st.sampled_from([model, model[::-1]]))}
         for index, sent in models.items():
-            replies[index] = [data.draw(arrays(one) | arrays()) for one in sent]
+            replies[index] = [data.draw(arrays(array) | arrays()) for array in sent]
         if data.draw(st.booleans()):
             federation.contexts[0].state = RecordDict()  # a restart
         returned = federation.exchange(models)
         for index, sent in models.items():
-            for one, seen in zip(sent, federation.seen[index], strict=True):
-                check_arrival(one, seen)
-                if one.dtype.kind == "f":
-                    np.testing.assert_array_equal(np.sign(one), np.sign(seen))
-            for one, arrived in zip(replies[index], returned[index], strict=True):
-                check_arrival(one, arrived, largest)
-            floats = [one for one in replies[index] if one.dtype.kind == "f" and one.size]
+            for sent_array, seen in zip(sent, federation.seen[index], strict=True):
+                check_arrival(sent_array, seen)
+                if sent_array.dtype.kind == "f":
+                    np.testing.assert_array_equal(np.sign(sent_array), np.sign(seen))
+            for sent_array, arrived in zip(replies[index], returned[index], strict=True):
+                check_arrival(sent_array, arrived, largest)
+            floats = [array for array in replies[index] if array.dtype.kind == "f" and array.size]
             largest = max(
-                [largest, *(rms(one[np.isfinite(one)]) for one in floats if np.isfinite(one).all())]
+                [
+                    largest,
+                    *(
+                        rms(array[np.isfinite(array)])
+                        for array in floats
+                        if np.isfinite(array).all()
+                    ),
+                ]
             )
-        model = [data.draw(arrays(one)) for one in model]
+        model = [data.draw(arrays(array)) for array in model]
 
 
 @pytest.mark.parametrize("kind", ["train", "evaluate"])
@@ -199,7 +206,7 @@ def test_all_array_records_are_compressed_and_other_records_are_kept():
     assert [*got] == [*content] and got["own"] == content["own"] and got["config"]["blob"] == b"1"
     got["b"] = ArrayRecord([got["b"]["0"].numpy() + np.float32(0.25)])
     reply = Message(node.encode_reply(got, may_round=True), reply_to=message)
-    assert sum(one.count_bytes() for one in reply.content.array_records.values()) < 200
+    assert sum(record.count_bytes() for record in reply.content.array_records.values()) < 200
     assert server.decode_reply(reply, request)
     assert reply.content["a"] == content["a"] and reply.content["own"] == content["own"]
     np.testing.assert_allclose(reply.content["b"]["0"].numpy(), draw(ord("b")) + 0.25, atol=1e-6)

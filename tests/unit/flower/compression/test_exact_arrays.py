@@ -14,7 +14,7 @@ from tests.unit.flower.compression.federation import Federation, draw, rms
 
 
 def move(index, received):
-    return [one + 0.1 * draw(index, one.shape) for one in received]
+    return [array + 0.1 * draw(index, array.shape) for array in received]
 
 
 def test_the_first_model_arrives_exactly_and_in_fewer_bytes():

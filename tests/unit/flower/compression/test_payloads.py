@@ -155,7 +155,9 @@ def test_a_node_sends_unchanged_arrays_beyond_the_limit_in_full():
 def test_unchanged_arrays_are_not_restored_beyond_the_limit():
     reply = make_repeating_reply(1)
     omit_unchanged_arrays(reply, {"0": LARGE})
-    reply.content.update({str(one): ArrayRecord({**reply.content["0"]}) for one in range(100)})
+    reply.content.update(
+        {str(number): ArrayRecord({**reply.content["0"]}) for number in range(100)}
+    )
     restore_unchanged_arrays(reply, {"0": LARGE})
     assert sum(bool(record["0"].data) for record in reply.content.values()) == 8
 

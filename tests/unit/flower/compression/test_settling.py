@@ -52,7 +52,7 @@ def draw_contraction(seed):
     goals = unit * (common + 10 ** rng.uniform(-2, 0.3) * rng.normal(size=(4, *shape)))
     least, greatest = np.sort(rng.uniform(-0.3, 0.85, 2))
     bases = np.linalg.qr(rng.normal(size=(4, shape[0], shape[0])))[0]
-    jacobians = [one * rng.uniform(least, greatest, shape[0]) @ one.T for one in bases]
+    jacobians = [basis * rng.uniform(least, greatest, shape[0]) @ basis.T for basis in bases]
     dtype = rng.choice(["f4", "f8"])
 
     def fit(index, arrays, number):

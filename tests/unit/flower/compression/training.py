@@ -38,7 +38,7 @@ class PlainFederation:
         self.contexts = []
 
     def exchange(self, models, **options):
-        return [self._fit(index, [one.copy() for one in got]) for index, got in models.items()]
+        return [self._fit(index, [array.copy() for array in got]) for index, got in models.items()]
 
 
 def train(problem, layout, make_federation, rounds):
@@ -60,7 +60,7 @@ def train(problem, layout, make_federation, rounds):
     if layout == "edge rounds":
         edges = [*map(make_cluster, CLUSTERS)]
         federation = make_federation(run_edge, 2, weigh=lambda index: 1)
-    averagers = {one: ReplyAverager() for one in CLUSTERS if layout == "averaging edges"}
+    averagers = {cluster: ReplyAverager() for cluster in CLUSTERS if layout == "averaging edges"}
     model = problem.first
     own = dict.fromkeys(range(4), model)
     for number in range(rounds):
@@ -93,7 +93,7 @@ def compare(problem, layout="flat", rounds=30, **options):
     plain, _ = train(problem, layout, PlainFederation, rounds)
     model, federation = train(problem, layout, partial(Federation, **options), rounds)
     pairs = zip(model, plain, strict=True)
-    return max(rms(one - true) / true.std() for one, true in pairs), federation.server
+    return max(rms(learned - true) / true.std() for learned, true in pairs), federation.server
 
 
 def make_regression_data(node, skew, rows=300):

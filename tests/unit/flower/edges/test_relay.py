@@ -28,7 +28,7 @@ def make_reply(node, weight, size=1000):
 def test_a_model_is_in_a_bundle_once_and_each_message_keeps_its_own_values():
     values = [1, 1.0, True, b"1", [1]]
     contents = [{"a": ArrayRecord([np.ones(99)]), "c": ConfigRecord({"v": v})} for v in values]
-    messages = [Message(RecordDict(one), n, "train.fast") for n, one in enumerate(contents)]
+    messages = [Message(RecordDict(content), n, "train.fast") for n, content in enumerate(contents)]
     packed = bundle.pack_requests(messages, {})
     assert count_payload_bytes(packed) == count_payload_bytes(messages[3].content)
     for sent, received in zip(messages, bundle.unpack_requests(packed), strict=True):

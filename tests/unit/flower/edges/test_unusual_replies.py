@@ -28,8 +28,10 @@ def ask_cluster(arrays, examples, strategy=None, kind="train"):
             content["arrays"] = ArrayRecord({"0": arrays[context.node_config["index"]]})
         return Message(content, reply_to=message)
 
-    contexts = [Context(1, 0, {"index": one}, RecordDict(), {}) for one in range(len(arrays))]
-    grid = MemoryGrid({f"d{n}": RequestResponder(app, one) for n, one in enumerate(contexts)})
+    contexts = [Context(1, 0, {"index": index}, RecordDict(), {}) for index in range(len(arrays))]
+    grid = MemoryGrid(
+        {f"d{n}": RequestResponder(app, context) for n, context in enumerate(contexts)}
+    )
     request = Message(RecordDict({"arrays": ArrayRecord([MODEL])}), 0, kind)
     return ClusterClientApp(grid, EdgeSettings(strategy=strategy))(request, contexts[0]).content
 

@@ -39,7 +39,7 @@ SHAPES = {"weight": (20, 30), "bias": (20,), "norm.running_var": (20,), "count":
 def model() -> ArrayRecord:
     arrays = {key: np.ones(shape, np.float32) for key, shape in SHAPES.items()}
     arrays["count"] = np.array(1, np.int64)
-    return ArrayRecord({key: Array(np.asarray(each)) for key, each in arrays.items()})
+    return ArrayRecord({key: Array(np.asarray(array)) for key, array in arrays.items()})
 
 
 def target(node: int) -> dict[str, np.ndarray]:
@@ -87,20 +87,20 @@ class Nodes:
             if node in self.fails:
                 raise ValueError("no")
             arrays = {
-                key: each.numpy() for key, each in message.content.array_records["arrays"].items()
+                key: array.numpy() for key, array in message.content.array_records["arrays"].items()
             }
             self.seen.append(dict(arrays))
             for key, there in wanted.items():
                 arrays[key] = (arrays[key] + STEP * (there - arrays[key])).astype(np.float32)
             arrays["count"] = arrays["count"] + 1
-            record = ArrayRecord({key: Array(np.asarray(each)) for key, each in arrays.items()})
+            record = ArrayRecord({key: Array(np.asarray(array)) for key, array in arrays.items()})
             metrics = MetricRecord({"num-examples": 1})
             return Message(RecordDict({"arrays": record, "m": metrics}), reply_to=message)
 
         @app.evaluate()
         def evaluate(message: Message, context: Context) -> Message:
             arrays = {
-                key: each.numpy() for key, each in message.content.array_records["arrays"].items()
+                key: array.numpy() for key, array in message.content.array_records["arrays"].items()
             }
             loss = float(np.square(arrays["weight"] - wanted["weight"]).mean())
             metrics = MetricRecord({"num-examples": 1, "loss": loss})
@@ -144,8 +144,8 @@ def test_a_round_is_a_twenty_eighth_or_less() -> None:
     finally:
         SHAPES["weight"] = (20, 30)
     last = 2 * NODES
-    whole = sum(each["down"] + each["up"] for each in plain.sizes[-last:])
-    assert sum(each["down"] + each["up"] for each in ours.sizes[-last:]) <= whole / 28
+    whole = sum(size["down"] + size["up"] for size in plain.sizes[-last:])
+    assert sum(size["down"] + size["up"] for size in ours.sizes[-last:]) <= whole / 28
 
 
 @pytest.mark.some(1)
@@ -157,7 +157,7 @@ def test_arrays_that_are_no_floats_and_running_statistics_are_sent_as_they_are()
         result.arrays["norm.running_var"].numpy(), plain.arrays["norm.running_var"].numpy()
     )
     assert result.arrays["count"].numpy() == plain.arrays["count"].numpy() == 4
-    assert {str(each["weight"].dtype) for each in nodes.seen} == {"float32"}
+    assert {str(model["weight"].dtype) for model in nodes.seen} == {"float32"}
 
 
 @pytest.mark.medium
@@ -229,14 +229,14 @@ def test_nodes_that_were_not_asked_catch_up(monkeypatch: pytest.MonkeyPatch) -> 
         def configure_train(self, server_round: int, *rest: Any) -> Iterable[Message]:
             messages = list(super().configure_train(server_round, *rest))
             messages.sort(key=lambda message: message.metadata.dst_node_id)
-            return [each for n, each in enumerate(messages) if (n + server_round) % 3]
+            return [message for n, message in enumerate(messages) if (n + server_round) % 3]
 
     nodes = Nodes()
     run(nodes, OneBit(ByTurns(fraction_evaluate=0.0)), 9)
     assert len(nodes.seen) == 18
-    for one, other in zip(nodes.seen[::2], nodes.seen[1::2], strict=True):
-        assert np.array_equal(one["weight"], other["weight"])
-    assert max(each["down"] for each in nodes.sizes[8:]) < 1200  # no whole model any more
+    for first_model, second_model in zip(nodes.seen[::2], nodes.seen[1::2], strict=True):
+        assert np.array_equal(first_model["weight"], second_model["weight"])
+    assert max(size["down"] for size in nodes.sizes[8:]) < 1200  # no whole model any more
 
 
 class InPlace(FedAvg):
@@ -347,8 +347,12 @@ def test_onebit_starts_as_well_as_float32() -> None:
     plain = errors(Nodes([]), FedAvg())
     ours = errors(Nodes(), OneBit(FedAvg()))
     mixed = errors(Nodes([as_before, onebit()]), OneBit(FedAvg()))
-    assert all(one < 1.05 * other for one, other in zip(ours, plain, strict=True))
-    assert all(one < 1.25 * other for one, other in zip(mixed, plain, strict=True))
+    assert all(
+        our_loss < 1.05 * plain_loss for our_loss, plain_loss in zip(ours, plain, strict=True)
+    )
+    assert all(
+        mixed_loss < 1.25 * plain_loss for mixed_loss, plain_loss in zip(mixed, plain, strict=True)
+    )
 
 
 @pytest.mark.medium
@@ -485,7 +489,7 @@ def test_a_model_that_comes_back_from_an_evaluation_is_not_sent() -> None:
 
     class Keeping(FedAvg):
         def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> None:
-            got.extend(one.content.array_records["model"]["weight"].data for one in replies)
+            got.extend(reply.content.array_records["model"]["weight"].data for reply in replies)
 
     given: list[bytes] = []
     got: list[bytes] = []

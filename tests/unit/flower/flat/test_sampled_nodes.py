@@ -36,4 +36,6 @@ def test_no_message_exceeds_float32_and_later_rounds_need_about_8_bits(sample, n
             assert not compressor.decompress([reply])[0].has_error()
         assert max(sizes) <= float32
         assert not number or np.mean(sizes) < float32 / 3.7
-        model = [one + rng.normal(0, one.std() / 100, one.size).astype("f4") for one in model]
+        model = [
+            array + rng.normal(0, array.std() / 100, array.size).astype("f4") for array in model
+        ]

@@ -69,8 +69,10 @@ def test_the_separate_messages_of_an_unchanged_server_are_one_batch():
 def test_floats_are_added_in_the_order_of_names(monkeypatch):
     monkeypatch.setattr(vote_exchange, "MAX_COUNTING_S", -1)  # also pauses after each tensor
     gradients = {"a": 1e10, "b": -1e10, "c": 3.0}
-    with open_cluster(lambda name: list_means(name, steps=20, gradients=gradients), "cba") as one:
-        assert one.train()["a"] == [1] * 20
+    with open_cluster(
+        lambda name: list_means(name, steps=20, gradients=gradients), "cba"
+    ) as cluster:
+        assert cluster.train()["a"] == [1] * 20
 
 
 @pytest.mark.parametrize("failing_step", [0, 2])

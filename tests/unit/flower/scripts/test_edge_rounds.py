@@ -67,7 +67,7 @@ def train(clusters, settings, kind=older.FedAvg, *, own=(), timeout=None, least=
     server, config = make_server(None, ServerConfig(2, timeout), strategy, None)
     grid = OpenGrid("127.0.0.1:0", 8)
     with ThreadPoolExecutor(16) as pool, ExitStack() as stack:
-        for client in [*own, *(one for cluster in clusters for one in cluster)]:
+        for client in [*own, *(member for cluster in clusters for member in cluster)]:
             if client.hangs_until is not None:
                 stack.callback(client.hangs_until.set)
         stack.enter_context(close_when_stopped(grid.link))
@@ -107,7 +107,9 @@ def run_plain_loop(edge_rounds, merge=average):
         for cluster in CLUSTERS:
             own = model
             for _ in range(edge_rounds):
-                own = merge([step(own, one) for one in cluster], [one + 1 for one in cluster])
+                own = merge(
+                    [step(own, index) for index in cluster], [index + 1 for index in cluster]
+                )
             models.append(own)
         model = average(models, [sum(cluster) + len(cluster) for cluster in CLUSTERS])
     return model
@@ -133,7 +135,7 @@ def test_edge_rounds_equal_a_plain_loop(strategy, merge, caplog):
     assert model == pytest.approx(run_plain_loop(3, merge), abs=1e-5)
     assert clusters[1][0].configs == [{"round": 1}] * 3 + [{"round": 2}] * 3
     assert history.losses_distributed[-1][1] == pytest.approx(average(range(6), range(1, 7)))
-    (result,) = (one for one in seen[-1] if one.num_examples == 10)
+    (result,) = (candidate for candidate in seen[-1] if candidate.num_examples == 10)
     assert result.metrics == {"index": pytest.approx(3.6), "epochs": 3, "board": "pi4", "gpu": 7}
     assert "leaves 'host' out" in caplog.text
 
@@ -198,7 +200,7 @@ def test_a_hung_client_is_asked_once_by_a_server_that_calls_the_proxies(place, m
     def call_each(client_instructions, max_workers, timeout, group_id):
         asked.append(len(client_instructions))
         with ThreadPoolExecutor() as pool:
-            calls = [pool.submit(one.fit, ins, timeout, 1) for one, ins in client_instructions]
+            calls = [pool.submit(proxy.fit, ins, timeout, 1) for proxy, ins in client_instructions]
         return [(None, call.result()) for call in calls if not call.exception()], []
 
     enable_batching()  # patches Flower for good, which must happen first

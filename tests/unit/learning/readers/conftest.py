@@ -56,8 +56,10 @@ def load_all_of(config: Config, name: str) -> tuple[NodeData, Facts]:
 
 def batch(config: Config, name: str) -> Batch:
     held, facts = load_all_node_data(config)
-    one = held[name]
-    return prepare_samples(config, one, one.require_train_samples(), facts).get_batch(slice(None))
+    node_data = held[name]
+    return prepare_samples(config, node_data, node_data.require_train_samples(), facts).get_batch(
+        slice(None)
+    )
 
 
 def values(samples: SampleSet | None) -> list[float]:

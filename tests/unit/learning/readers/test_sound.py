@@ -339,5 +339,5 @@ def test_an_onnx_file_gives_the_answers_of_predict_from_waveforms(hierfl, levels
     waveforms = [np.pad(samples, (0, 3200 - len(samples))) for _, samples in map(decode, files)]
     (logits,) = onnxruntime.InferenceSession("m.onnx").run(None, {"input": np.float32(waveforms)})
     scores = [scores for _, scores in predict_files.score_paths(load_model("run"), files)]
-    expected = np.concatenate([one["probability"] for one in scores])
+    expected = np.concatenate([piece_scores["probability"] for piece_scores in scores])
     np.testing.assert_allclose(special.softmax(logits, 1).max(1), expected, atol=1e-4)

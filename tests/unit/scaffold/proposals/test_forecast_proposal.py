@@ -19,7 +19,7 @@ def list_times(minutes: float, count: int = 400) -> list[datetime]:
 
 def make_lines(times, *formats: str) -> list[str]:
     pairs = zip(times, VALUES, strict=False)
-    return [one.format(*pair) for pair in pairs for one in formats or ["{},{}"]]
+    return [template.format(*pair) for pair in pairs for template in formats or ["{},{}"]]
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from sklearn.linear_model import LogisticRegression
 
 
 def load_data(partition_id: int, num_partitions: int):
-    """Return this partition's digits: training images and labels, then those of the test."""
+    """Return this partition's digits: training images and labels, then test images and labels."""
     images, labels = load_digits(return_X_y=True)
     mine = slice(partition_id, None, num_partitions)
     images, labels = images[mine] / 16, labels[mine]
@@ -29,5 +29,5 @@ def get_model_params(model):
 
 def set_model_params(model, params):
     """Set the model's parameters."""
-    model.coef_, model.intercept_ = (np.array(each) for each in params)
+    model.coef_, model.intercept_ = (np.array(parameter) for parameter in params)
     return model

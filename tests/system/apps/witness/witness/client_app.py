@@ -50,6 +50,8 @@ def train(message: Message, context: Context) -> Message:
 def evaluate(message: Message, context: Context) -> Message:
     """Measure the model."""
     partition = note(message, context)
-    norm = float(sum(np.abs(one).sum() for one in message.content["arrays"].to_numpy_ndarrays()))
+    norm = float(
+        sum(np.abs(array).sum() for array in message.content["arrays"].to_numpy_ndarrays())
+    )
     metrics = MetricRecord({"norm": norm * (1 + partition), "num-examples": 3 + partition})
     return Message(RecordDict({"metrics": metrics}), reply_to=message)
