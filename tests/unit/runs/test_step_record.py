@@ -25,8 +25,8 @@ def test_rounds_are_read_back(tmp_path: Path) -> None:
         made(5, (1, StepVoters(ALL))),
     ]
     record = StepRecordWriter(tmp_path, "east")
-    for record in rounds:
-        record.write_round("run", record)
+    for round_record in rounds:
+        record.write_round("run", round_record)
     path = tmp_path / "run" / "east.steps.jsonl"
     assert read_step_record(path) == {record.round: record for record in rounds}
     assert [*read_step_record(path)[5].get_voters(1).examples] == ["a", "b"], (
