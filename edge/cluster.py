@@ -285,7 +285,7 @@ class EdgeCluster(InnerNodeFollower):
             RunFailed: `error`, if other devices cannot take over.
         """
         resting = self._coordinator.resting
-        voters = [one.node_id for one in self._grid.roster if one.node_id not in resting]
+        voters = [child.node_id for child in self._grid.roster if child.node_id not in resting]
         if shortage := self._placed.describe_shortage(voters):
             raise TooFewMembers(shortage) from error
         can_replace = self._participants.sampler.can_replace_voters(voters)
@@ -298,7 +298,7 @@ class EdgeCluster(InnerNodeFollower):
         self, voting: VotingRound, examples: dict[str, int], parent_opening: bytes
     ) -> None:
         """Record a finished round; `examples` has the devices' samples at its start, by name."""
-        finishers = [one.name for one in self._grid.roster if one.voter.has_voted]
+        finishers = [child.name for child in self._grid.roster if child.voter.has_voted]
         self._grid.roster.handle(events.RoundClosed(finishers))
         if (selector := self._participants.selector) is not None:
             selector.record_round(self.start.round, examples, voting.compute_device_losses())

@@ -80,7 +80,9 @@ class DeviceSelector:
         )
         chosen = [*result] if isinstance(result, Iterable) else []
         positions = {name: position for position, name in enumerate(names)}
-        selected = {positions[one] for one in chosen if isinstance(one, str) and one in positions}
+        selected = {
+            positions[name] for name in chosen if isinstance(name, str) and name in positions
+        }
         if not 1 <= len(selected) == len(chosen) <= count:
             raise ConfigError(
                 SELECTION_KEY,

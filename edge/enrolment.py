@@ -179,7 +179,7 @@ def _enrol_at_parent(
         devices = config.tree.clusters[client.name]
         timeout = config.quorum.round_timeout
         cluster_facts = sum_masked_statistics(enrolment, devices, child_facts, timeout)
-        if not any(one.time_step_s for one in child_facts.values()):
+        if not any(summary.time_step_s for summary in child_facts.values()):
             remarks += describe_summed_time_steps(client.name, cluster_facts)
     for remark in remarks:
         log.warning("%s", remark)

@@ -65,10 +65,14 @@ class HookedVotingRound(VotingRound):
         self._mark_up_to_date(node_id)
 
     def _apply_attack(self, attack: BallotHook, ballots: Ballots) -> Ballots:
-        own = {name: one for name, one in ballots.items() if name in self._config.faults.colluding}
+        own = {
+            name: ballot
+            for name, ballot in ballots.items()
+            if name in self._config.faults.colluding
+        }
         if not own:
             return ballots
-        honest = {name: one for name, one in ballots.items() if name not in own}
+        honest = {name: ballot for name, ballot in ballots.items() if name not in own}
         at = self._get_open_step()
         result = attack(
             honest={**honest},

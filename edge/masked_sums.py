@@ -80,14 +80,20 @@ class MaskedSumCollector:
             PayloadError: if a part is missing or malformed.
         """
         grid = self.grid
-        able = [one for one in node_ids if grid.roster.of(one).revision >= REVISION_MASKS_SUMMARIES]
+        able = [
+            node_id
+            for node_id in node_ids
+            if grid.roster.of(node_id).revision >= REVISION_MASKS_SUMMARIES
+        ]
         replies = self._ask_devices(round_, request, [*filter(grid.is_attached, able)])
         offers = {node_id: part for node_id, part in sorted(replies.items()) if part.key}
         if len(offers) < compute_min_ballots(self.config, self.edge):
             return {}, []
         offered = [decode_shapes(part.shapes) for part in offers.values()]
         shapes = choose_summed_shapes(offered)
-        if left_out := sorted({name for one in offered for name in one} - shapes.keys()):
+        if left_out := sorted(
+            {name for device_shapes in offered for name in device_shapes} - shapes.keys()
+        ):
             log.info("too rare or too large for a secure sum: %.200r", join_names(left_out))
         request = replace(
             request,
@@ -96,7 +102,9 @@ class MaskedSumCollector:
             shapes=encode_shapes(shapes),
         )
         parts = self._ask_devices(round_, request, offers)
-        if lacking := [grid.names[one] for one in offers if not parts.get(one, SumPart()).masked]:
+        if lacking := [
+            grid.names[node_id] for node_id in offers if not parts.get(node_id, SumPart()).masked
+        ]:
             raise PayloadError(f"{join_names(lacking)} sent no part")
         arrays = add_masked_arrays([part.masked for part in parts.values()], shapes)
         return arrays, [grid.names[node_id] for node_id in offers]

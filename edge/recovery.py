@@ -133,7 +133,8 @@ class ClusterRecovery:
         if files is not None and (redo := self._make_redo_from_journal(round_)) is not None:
             values = {name: getattr(redo, name) for name in _ELECTORATE_FIELDS}
             arrays = {
-                str(i): bytes_to_array(one) for i, one in enumerate([redo.opening, *redo.decisions])
+                str(i): bytes_to_array(payload)
+                for i, payload in enumerate([redo.opening, *redo.decisions])
             }
             files.write_notes(Checkpoint(run, round_, arrays, values))
 

@@ -335,7 +335,9 @@ class RegionNode(InnerNodeFollower):
         rounds = self._child_rounds
         assert rounds is not None, "it has a base"
         rounds.best = self.pin_best_round(0)
-        parent_rounds = {self._to_checkpoint_round(one): one for one in self._references[:-1]}
+        parent_rounds = {
+            self._to_checkpoint_round(reference): reference for reference in self._references[:-1]
+        }
         rounds.compared_rounds = list(parent_rounds)
         # If the run stops early, the final model is a base that the region already has.
         lr = np.float32(0) if self._has_final_base else self.start.lr

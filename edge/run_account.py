@@ -76,4 +76,4 @@ class ClusterAccount:
 
 def get_claimed_examples(devices: RoundCoordinator) -> dict[str, int]:
     """Return the number of samples of each device that has the round's base, by name."""
-    return {devices.grid.names[one]: ack.examples for one, ack in devices.acks.items()}
+    return {devices.grid.names[node_id]: ack.examples for node_id, ack in devices.acks.items()}

@@ -270,14 +270,17 @@ class VotingRound:
         by_device = self._device_quantities
         measured = self._algorithm.measure_edge(self._state, at)
         means = average_quantities(
-            ((1, by_device[one]) for one in sorted(by_device)), MAX_QUANTITIES
+            ((1, by_device[node_id]) for node_id in sorted(by_device)), MAX_QUANTITIES
         )
         return means | convert_quantities(measured, "measure_edge")
 
     def compute_device_losses(self) -> dict[str, float]:
         """Return the mean loss of the counted ballots of each device that has one, by name."""
         names = self._roster.names
-        return {names[one]: math.fsum(each) / len(each) for one, each in self._losses.items()}
+        return {
+            names[node_id]: math.fsum(losses) / len(losses)
+            for node_id, losses in self._losses.items()
+        }
 
     def list_absent_devices(self) -> list[str]:
         """Return the devices that were sampled for the round, but had no ballot that counted."""
@@ -291,7 +294,9 @@ class VotingRound:
     def _average_buffers(self) -> np.ndarray:
         """Return the mean of the devices' buffers, weighted by samples and added in their order."""
         voters = zip((child.voter for child in self._roster), self._examples, strict=True)
-        given = [(one.buffers, examples) for one, examples in voters if one.buffers is not None]
+        given = [
+            (voter.buffers, examples) for voter, examples in voters if voter.buffers is not None
+        ]
         if not (total := sum(examples for _, examples in given)):
             return self._buffers
         mean = np.zeros_like(self._buffers)
@@ -301,11 +306,15 @@ class VotingRound:
 
     def _update_weights(self) -> tuple[int, int, int]:
         """Set the weights of the devices with the base; return the journal's `electorate`."""
-        claimed = {one.node_id: one.voter.claimed for one in self._roster if one.voter.claimed}
+        claimed = {
+            child.node_id: child.voter.claimed for child in self._roster if child.voter.claimed
+        }
         counted = self._children.sample_weights.cap_examples(claimed)
         for node_id, examples in counted.items():
             self._examples[node_id - 1] = examples
-        self._counted = {self._roster.names[one]: examples for one, examples in counted.items()}
+        self._counted = {
+            self._roster.names[node_id]: examples for node_id, examples in counted.items()
+        }
         return sum(self._examples), len(counted), max(self._examples) if counted != claimed else 0
 
     def _record_turnout(self, step: int) -> None:

@@ -100,7 +100,9 @@ class BallotAggregator:
         robust.scale_median_to_limit(limit, CLIP_FACTOR, self.zeros == "cancel")
 
         def is_clipped(read: SliceReader) -> bool:
-            return any((read(one) > limit[one]).any() for one in iter_blocks(d, BLOCK_COORDINATES))
+            return any(
+                (read(block) > limit[block]).any() for block in iter_blocks(d, BLOCK_COORDINATES)
+            )
 
         return [
             partial(_read_limited, read, limit) if is_clipped(read) else read for read in scales
@@ -190,7 +192,9 @@ class BallotAggregator:
 
 def compute_median_of_readers(d: int, vectors: Sequence[SliceReader]) -> Vector:
     """Return the element-wise median of vectors, float32[d]."""
-    return robust.compute_column_median(d, lambda block: np.stack([one(block) for one in vectors]))
+    return robust.compute_column_median(
+        d, lambda block: np.stack([read(block) for read in vectors])
+    )
 
 
 def _read_scaled(read: SliceReader, factor: np.float32, block: slice) -> Vector:

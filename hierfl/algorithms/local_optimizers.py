@@ -146,8 +146,8 @@ def _may_take_built_in_steps(algorithm_type: type[Algorithm]) -> bool:
 
 def _list_declared_defaults(algorithm_type: type[Algorithm]) -> list[object]:
     """Return the defaults that subclasses give the option, the effective one first."""
-    declared = [vars(one).get("option_defaults", {}) for one in algorithm_type.__mro__]
-    return [one[OPTIMIZER_OPTION] for one in declared if OPTIMIZER_OPTION in one]
+    declared = [vars(ancestor).get("option_defaults", {}) for ancestor in algorithm_type.__mro__]
+    return [defaults[OPTIMIZER_OPTION] for defaults in declared if OPTIMIZER_OPTION in defaults]
 
 
 @cache  # once in a process

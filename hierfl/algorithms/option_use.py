@@ -56,7 +56,7 @@ def _iter_function_references(function: FunctionType) -> Iterator[object]:
     names: set[str] = set()
     codes = [function.__code__]
     for code in codes:  # grows by the inner functions
-        codes += [one for one in code.co_consts if isinstance(one, CodeType)]
+        codes += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
         names.update(code.co_names)
         yield from (*code.co_consts, *code.co_names, *code.co_varnames)
     yield function.__defaults__

@@ -65,7 +65,7 @@ def serialize_tensors(
         KeyError: if a dtype is not in `DTYPE_CODES`.
     """
     entries: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
-    ordered = sorted(tensors.items(), key=lambda item: (_DTYPE_ORDER[item[1].dtype], item[0]))
+    ordered = sorted(tensors.items(), key=lambda named: (_DTYPE_ORDER[named[1].dtype], named[0]))
     end = 0
     for name, tensor in ordered:
         start = end

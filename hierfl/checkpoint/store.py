@@ -237,7 +237,7 @@ class RunCheckpoints:
         Raises:
             CheckpointError: if this fails.
         """
-        if later := [one for one in self.list_rounds() if one > round_]:
+        if later := [stored_round for stored_round in self.list_rounds() if stored_round > round_]:
             self._written_rounds = None
             self._remove(map(self.get_path, reversed(later)))
             with self._convert_write_errors(self._folder):

@@ -330,7 +330,7 @@ def count_payload_bytes(content: RecordDict) -> int:
             elif isinstance(value, bytes):
                 size += len(value)
             elif isinstance(value, list) and value and isinstance(value[0], bytes):
-                size += sum(len(item) for item in value if isinstance(item, bytes))
+                size += sum(len(payload) for payload in value if isinstance(payload, bytes))
     return size
 
 
@@ -361,12 +361,12 @@ def _map_payload(content: RecordDict, function: Callable[[bytes], bytes]) -> Rec
         if isinstance(old, bytes):
             return function(old)
         if isinstance(old, list) and old and isinstance(old[0], bytes):
-            return [function(item) for item in old]
+            return [function(payload) for payload in old]
         return old
 
     def record(old: Any) -> Any:
         if isinstance(old, ConfigRecord):
-            return ConfigRecord({key: value(each) for key, each in old.items()})
+            return ConfigRecord({key: value(setting) for key, setting in old.items()})
         if isinstance(old, ArrayRecord):
             arrays = old.items()
             return ArrayRecord(

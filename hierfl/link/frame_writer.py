@@ -145,13 +145,13 @@ class FrameWriter:
 
     def _drain_queue(self) -> Iterator[bytes]:
         """Empty the queue, and yield its content as gRPC messages."""
-        items = self._queue
+        frames_left = self._queue
         sums = self._sums.values()
         self._queue = []
         self._sums = {}
         self._summed_count = 0
         if self._max_bundle_bytes is None:
-            for _, message, _ in items:
+            for _, message, _ in frames_left:
                 if isinstance(message, WireFrame):
                     yield self._deflate(message.data)
                     yield from message.payload_chunks()
@@ -161,18 +161,18 @@ class FrameWriter:
         for part, total in sums:
             part.ballots.planes = total.encode_counts()
             yield pb.Bundle(parts=[part]).SerializeToString()
-        while items:  # a payload that several streams have in common is written once
+        while frames_left:  # a payload that several streams have in common is written once
             ready = list[_QueuedFrame]()
             deferred = list[_QueuedFrame]()
             by_payload: dict[int, list[tuple[int, WireFrame]]] = {}
             busy = set[int]()
-            for item in items:
-                stream, message, _ = item
+            for queued in frames_left:
+                stream, message, _ = queued
                 # A stream's next frame must not come between a frame and its chunks.
                 if stream in busy:
-                    deferred.append(item)
+                    deferred.append(queued)
                     continue
-                ready.append(item)
+                ready.append(queued)
                 if isinstance(message, WireFrame) and message.payloads:
                     busy.add(stream)
                     by_payload.setdefault(id(message.payloads), []).append((stream, message))
@@ -182,15 +182,15 @@ class FrameWriter:
                 for chunk in group[0][1].payload_chunks():
                     part = pb.Part(streams=streams, message=chunk)
                     yield pb.Bundle(parts=[part]).SerializeToString()
-            items = deferred
+            frames_left = deferred
 
 
-def _pack_bundles(items: Sequence[_QueuedFrame], max_bundle_bytes: int) -> Iterator[bytes]:
+def _pack_bundles(queue: Sequence[_QueuedFrame], max_bundle_bytes: int) -> Iterator[bytes]:
     """Yield bundles of frames without their payload; equal consecutive frames share a part."""
     bundle = pb.Bundle()
     size = 0
     last = None
-    for stream, message, proof in items:
+    for stream, message, proof in queue:
         data = message.data if isinstance(message, WireFrame) else message
         if data is not None and proof is None and last is not None and data == last[0]:
             last[1].streams.append(stream)

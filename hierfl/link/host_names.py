@@ -61,7 +61,7 @@ def resolve_target(address: str) -> str:
         return "ipv4:" + ",".join(f"{entry[4][0]}:{port}" for entry in found)
     # A target has one family, so IPv4 addresses are mapped to IPv6; gRPC maps them back.
     hosts = (_format_as_ipv6(entry[4]) for entry in found)
-    return "ipv6:" + ",".join(f"[{quote(one, safe=':')}]:{port}" for one in hosts)
+    return "ipv6:" + ",".join(f"[{quote(ipv6_host, safe=':')}]:{port}" for ipv6_host in hosts)
 
 
 def describe_failed_lookup(host: str, error: Exception) -> str:

@@ -118,7 +118,7 @@ def _read_holders(file: Path) -> dict[str, str]:
         holders = json.loads(file.read_bytes())
     except (OSError, ValueError) as error:
         raise ConfigError(str(file), f"cannot be read: {error}") from None
-    if not isinstance(holders, dict) or not all(type(each) is str for each in holders.values()):
+    if not isinstance(holders, dict) or not all(type(node) is str for node in holders.values()):
         raise ConfigError(
             str(file), "is not a valid record of the names of new nodes", "Remove it."
         )

@@ -98,7 +98,7 @@ def _find_meter(config: Config, parent: str) -> NetworkMeter:
     tree = config.tree
     children = {*tree.children[parent], *EdgeReach(config).list_guests(parent)}
     # A board's own link ends at its gateway.
-    meter = NetworkMeter({one: tree.tier_of(one) for one in children - {*list_boards(tree)}})
+    meter = NetworkMeter({child: tree.tier_of(child) for child in children - {*list_boards(tree)}})
     if config.repeat is None:
         return meter
     return _METERS_BY_PROCESS.setdefault((os.getpid(), parent), meter)  # each run has a process

@@ -391,7 +391,11 @@ class ChildRoster:
 
     def awaited(self, node_ids: Collection[int]) -> set[int]:
         """Return the subset of `node_ids` that steps still wait for once they have a quorum."""
-        return {one for one in node_ids if self._members[one].standing is MemberStanding.AWAITED}
+        return {
+            node_id
+            for node_id in node_ids
+            if self._members[node_id].standing is MemberStanding.AWAITED
+        }
 
     @property
     def unawaited(self) -> set[str]:
@@ -552,7 +556,11 @@ class ChildRoster:
         """Return what a child may do after its latest violation."""
         if child.violations < MAX_VIOLATIONS:
             return ExclusionLevel.CONNECT
-        others = sum(one.member.in_round and not one.is_banned for one in self if one is not child)
+        others = sum(
+            sibling.member.in_round and not sibling.is_banned
+            for sibling in self
+            if sibling is not child
+        )
         # Banning a child that the quorum needs would end the run; a restart may cure the child.
         is_needed = others < (self.least or self.quorum)
         return ExclusionLevel.RESTART if self._allows_restarts and is_needed else ExclusionLevel.RUN

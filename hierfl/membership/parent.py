@@ -203,8 +203,11 @@ class ParentMembership:
             self._apply_tables(member, events.FellBehind, now)
         if self.min_members is None or not (self.policy.fails_over or self.policy.least):
             return
-        others = (one for one in self.members.values() if one is not member)
-        if sum(one.in_round or self._may_return(one) for one in others) >= self.min_members:
+        others = (sibling for sibling in self.members.values() if sibling is not member)
+        if (
+            sum(sibling.in_round or self._may_return(sibling) for sibling in others)
+            >= self.min_members
+        ):
             yield from self._dismiss(member, reason, logging.ERROR)
 
     def _may_return(self, member: MemberState) -> bool:
@@ -235,7 +238,7 @@ class ParentMembership:
             return False
         children, needed = self.policy.needs[node]
         missing = self._missing_below[node]
-        return sum(not (one in missing or self._is_stalled(one)) for one in children) < needed
+        return sum(not (child in missing or self._is_stalled(child)) for child in children) < needed
 
     def _lacks_devices(self, member: MemberState) -> bool:
         """With `failover`, return whether a child is an edge with too few devices and guests."""
@@ -443,7 +446,9 @@ class ParentMembership:
 
     def _count_quorum(self) -> int:
         if self.min_members is not None:
-            return self.count_needed_answers(sum(one.in_round for one in self.members.values()))
+            return self.count_needed_answers(
+                sum(member.in_round for member in self.members.values())
+            )
         least = self.policy.least or 0
         present = len(self.members) - (self.unawaited_count if least else 0)
         return max(least, compute_quorum_size(self.policy.quorum, present))
@@ -474,7 +479,9 @@ class ParentMembership:
         for name, devices in self._placed.by_edge.items():
             edge = self.members[name]
             is_new = edge.is_connected and now < edge.since + self.policy.deadlines.settling
-            if is_new and any(self._are_elsewhere([one]) for one in {*devices} - edge.devices):
+            if is_new and any(
+                self._are_elsewhere([device]) for device in {*devices} - edge.devices
+            ):
                 return True
         return False
 
@@ -537,7 +544,7 @@ class ParentMembership:
         if self.phase is not ParentPhase.RUNNING or not self.policy.needs:
             return []
         awaited = {wait.child for wait in self.list_waits(now)}
-        unable = (one.name for one in self._children if self._is_unable(one))
+        unable = (member.name for member in self._children if self._is_unable(member))
         return [name for name in unable if name in self.policy.needs and name not in awaited]
 
     def list_children_without_model(self, round_: int, now: float) -> list[str]:

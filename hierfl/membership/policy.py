@@ -135,7 +135,7 @@ class StartPolicy:
         if config.repeat is not None:
             needed = minimum or _count_fewest_children(config, parent)
             if expected_nodes is not None:
-                expected = [one for one in children if _has_device(tree, one, expected_nodes)]
+                expected = [child for child in children if _has_device(tree, child, expected_nodes)]
                 return cls(
                     needed, frozenset(expected), deadlines.start, quorum.step_timeout, needed
                 )

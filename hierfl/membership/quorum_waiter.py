@@ -89,7 +89,9 @@ class QuorumWaiter:
             self._awaited |= new
         else:
             self._awaited.update(
-                one for one in new if self._members[one].standing is MemberStanding.AWAITED
+                node_id
+                for node_id in new
+                if self._members[node_id].standing is MemberStanding.AWAITED
             )
 
     def set_awaited(self, node_id: int, is_awaited: bool) -> None:

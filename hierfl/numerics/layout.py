@@ -120,8 +120,8 @@ class Layout:
         return sha256(self.to_json().encode("ascii")).hexdigest()
 
 
-def _is_valid_tensor_entry(item: object) -> bool:
-    match item:
+def _is_valid_tensor_entry(name_and_shape: object) -> bool:
+    match name_and_shape:
         case [str(), list(shape)]:
             if len(shape) > MAX_TENSOR_AXES or not all(type(extent) is int for extent in shape):
                 return False

@@ -159,7 +159,8 @@ def clip_norms_to_median_multiple(vectors: Sequence[Vector], factor: float) -> l
     """
     factors = compute_norm_factors(vectors, factor)
     return [
-        vector * one if one < 1 else vector for vector, one in zip(vectors, factors, strict=True)
+        vector * scale if scale < 1 else vector
+        for vector, scale in zip(vectors, factors, strict=True)
     ]
 
 

@@ -48,7 +48,7 @@ class AdaptationSums:
         evaluations = map(self.evaluations.get, names)
         return replace(
             status,
-            evaluated=[b"" if one is None else one.to_bytes() for one in evaluations],
+            evaluated=[b"" if sums is None else sums.to_bytes() for sums in evaluations],
             counts=[self.counts.get(name, 0) for name in _COUNTED],
         )
 
@@ -73,7 +73,7 @@ class AdaptationSums:
             PayloadError: if the arrays are malformed.
         """
         counts, holders = (
-            {name: int(np.nan_to_num(one).sum().clip(0, devices)) for name, one in part.items()}
+            {name: int(np.nan_to_num(array).sum().clip(0, devices)) for name, array in part.items()}
             for part in (select_arrays(arrays, "counts"), select_arrays(arrays, "devices"))
         )
         kinds = [kind for kind in _EVALUATED if holders.get(kind) == devices]

@@ -366,7 +366,7 @@ def _clamp_integers(value: Any) -> Any:
         case int():
             return min(value, _MAX_INT)
         case list():
-            return [_clamp_integers(item) for item in value]
+            return [_clamp_integers(number) for number in value]
     return value
 
 
@@ -396,7 +396,7 @@ def from_record_dict(kind: type[C], content: RecordDict) -> C:
 
 def _has_type(value: object, wanted: Any) -> bool:
     if get_origin(wanted) is list:
-        return isinstance(value, list) and all(type(item) in get_args(wanted) for item in value)
+        return isinstance(value, list) and all(type(member) in get_args(wanted) for member in value)
     return type(value) is wanted
 
 

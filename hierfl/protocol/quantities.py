@@ -62,7 +62,8 @@ def decode_quantities(text: str) -> Quantities:
         and len(quantities) <= 2 * MAX_QUANTITIES
         and all(map(_is_valid_name, quantities))
         and all(
-            one is None or (type(one) is float and fits_float32(one)) for one in quantities.values()
+            number is None or (type(number) is float and fits_float32(number))
+            for number in quantities.values()
         )
     ):
         raise PayloadError("malformed quantities")

@@ -45,7 +45,11 @@ class AttendancePolicy(StartPolicy):
                 for child in roster:
                     if child.refused and child.member.presence is not MemberPresence.EXCUSED:
                         roster.handle(events.ChildRefused(child.name))
-        return [one.name for one in roster if one.member.is_connected and not one.member.is_guest]
+        return [
+            child.name
+            for child in roster
+            if child.member.is_connected and not child.member.is_guest
+        ]
 
 
 def is_launched() -> bool:

@@ -130,18 +130,22 @@ class RoundCoordinator:
     @property
     def acks(self) -> dict[int, BaseAck]:
         """The replies of the children that have the base model, by node id in topology order."""
-        return {one.node_id: one.place.ack for one in self.grid.roster if one.place.ack}
+        return {child.node_id: child.place.ack for child in self.grid.roster if child.place.ack}
 
     @property
     def reports(self) -> dict[int, Report]:
         """The children's training results of this round, by node id in topology order."""
-        return {one.node_id: one.place.report for one in self.grid.roster if one.place.report}
+        return {
+            child.node_id: child.place.report for child in self.grid.roster if child.place.report
+        }
 
     @property
     def voters(self) -> set[int]:
         """The node ids of the children that are sampled for the round, and have not failed."""
-        present = (one for one in self.grid.roster if one.member.in_round and not one.place.is_out)
-        return {one.node_id for one in present} - self.resting
+        present = (
+            child for child in self.grid.roster if child.member.in_round and not child.place.is_out
+        )
+        return {child.node_id for child in present} - self.resting
 
     @property
     def stuck_children(self) -> list[int]:
@@ -149,7 +153,7 @@ class RoundCoordinator:
 
         Repeating a round needs the results of its votes, which this parent does not have.
         """
-        return [one.node_id for one in self.grid.roster if one.place.is_stuck]
+        return [child.node_id for child in self.grid.roster if child.place.is_stuck]
 
     # -- the exchange ----------------------------------------------------------------------------
 
@@ -192,7 +196,7 @@ class RoundCoordinator:
             RunFailed: if there is no quorum any longer.
         """
         roster = self.grid.roster
-        late = [one.node_id for one in roster if not (one.place.ack or one.place.is_out)]
+        late = [child.node_id for child in roster if not (child.place.ack or child.place.is_out)]
         bases = self.make_base_messages(late) if late and (roster.least or pace) else ()
         self.exchange_messages([*requests, *bases], timeout, pace)
 
@@ -559,15 +563,19 @@ class RoundCoordinator:
         Raises:
             RunFailed: if there is no quorum any longer.
         """
-        while senders := {one: ack.opening for one, ack in self.acks.items() if ack.opening}:
+        while senders := {
+            node_id: ack.opening for node_id, ack in self.acks.items() if ack.opening
+        }:
             counted = self.count_examples()
             total = sum(counted[node_id] for node_id in senders)
             try:
-                return combine([counted[one] / total for one in senders], [*senders.values()])
+                return combine(
+                    [counted[node_id] / total for node_id in senders], [*senders.values()]
+                )
             except PayloadError as error:
                 # Find the malformed contribution, and try again without it.
                 culprit = self.refuse_malformed(
-                    senders, lambda one: combine([1.0], [senders[one]]), error
+                    senders, lambda node_id: combine([1.0], [senders[node_id]]), error
                 )
                 state = self.get_child_state(culprit)
                 state.ack = state.ack and replace(state.ack, opening=b"")

@@ -160,9 +160,13 @@ class EnrolmentCollector:
         requests = self.enrolment.get_requests()
         common = EnvironmentFingerprint.from_text(self.common)
         facts = {
-            name: one
+            name: child_facts
             for name in sorted(summaries)
-            if (one := self._parse_or_refuse(name, summaries[name], common, requests.get(name)))
+            if (
+                child_facts := self._parse_or_refuse(
+                    name, summaries[name], common, requests.get(name)
+                )
+            )
         }
         largest = find_largest_compatible_group(facts, self.previous_facts)
         # Refusing earlier would let the first child to arrive decide which data are right.
@@ -237,7 +241,9 @@ def sum_masked_statistics(
             break
         keys = [requests[name].key for name in names]
         # Devices of earlier releases have sent their time steps openly, and cannot mask them.
-        masks_steps = all(requests[one].hello.revision >= REVISION_MASKS_SUMMARIES for one in names)
+        masks_steps = all(
+            requests[name].hello.revision >= REVISION_MASKS_SUMMARIES for name in names
+        )
         cluster_facts = merged if masks_steps else replace(merged, profile=None)
         form = cluster_facts.to_bytes(with_profile=True)
         sum_request = pb.Sum(id=os.urandom(16), voters=voters, keys=keys, facts=form)
@@ -254,7 +260,7 @@ def describe_unmaskable_metrics(config: Config, enrolment: EnrolmentServer) -> l
     """Return a warning if children of an earlier release send no metrics under `secure-sum`."""
     requests = enrolment.get_requests()
     names = sorted(
-        one for one in requests if requests[one].hello.revision < REVISION_MASKS_SUMMARIES
+        name for name in requests if requests[name].hello.revision < REVISION_MASKS_SUMMARIES
     )
     if not (names and config.is_masked and config.devices_evaluate):
         return []

@@ -142,13 +142,19 @@ class EvaluationHistory:
             total: the sums over the children.
         """
         *earlier_rounds, round_ = references
-        children = {name: one for name, one in children.items() if one.sums.can_add_to(total.sums)}
+        children = {
+            name: child for name, child in children.items() if child.sums.can_add_to(total.sums)
+        }
         group_id = sum(child.group_id for child in children.values()) % _GROUP_ID_MODULUS
-        kept = {one: self._rounds[one] for one in earlier_rounds if one in self._rounds}
+        kept = {
+            earlier_round: self._rounds[earlier_round]
+            for earlier_round in earlier_rounds
+            if earlier_round in self._rounds
+        }
         compared = dict(kept)
-        for one in earlier_rounds if self._has_devices else ():
-            if any(one in child.common for child in children.values()):
-                compared.setdefault(one, _StoredRound({}, frozenset(), 0))
+        for earlier_round in earlier_rounds if self._has_devices else ():
+            if any(earlier_round in child.common for child in children.values()):
+                compared.setdefault(earlier_round, _StoredRound({}, frozenset(), 0))
         common = {
             earlier_round: _sum_common_devices(children, stored, earlier_round)
             for earlier_round, stored in compared.items()
@@ -179,7 +185,11 @@ class DeviceEvaluationHistory:
         *earlier_rounds, round_ = references
         evaluation = GroupEvaluation.from_ack(ack, name=self._name)
         sums = EvaluationSums(evaluation.sums.sums, worst=0.0)
-        kept = {one: self._rounds[one] for one in earlier_rounds if one in self._rounds}
+        kept = {
+            earlier_round: self._rounds[earlier_round]
+            for earlier_round in earlier_rounds
+            if earlier_round in self._rounds
+        }
         self._rounds = {round_: (edge, sums)} | kept
         common = {
             earlier_round: CommonSums(sums, earlier_sums, has_joined=False)

@@ -50,7 +50,7 @@ def report_held_models(
 
 def collect_model_holders(config: Config, children: Iterable[ChildRecord]) -> dict[str, str]:
     """Return one node for each kind of model that a parent's children have reported."""
-    reported = (item for child in children for item in child.model_holders.items())
+    reported = (holder for child in children for holder in child.model_holders.items())
     return {kind: name for kind, name in reported if name in config.tree.roles}
 
 

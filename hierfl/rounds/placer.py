@@ -233,7 +233,7 @@ class DevicePlacer:
         if self._config.failover is not None:
             # Without `mobility`, a device calls other edges only once it has given up its own.
             has_left = self._plan_move is None and any(
-                self._is_connected(device, one) for one in edges
+                self._is_connected(device, edge) for edge in edges
             )
             for edge in edges:
                 if edge not in children:
@@ -259,7 +259,8 @@ class DevicePlacer:
         """Return whether a child has been dismissed from the round because it is disconnected."""
         children = map(self._grid.roster.__getitem__, self._members)
         return any(
-            not (one.member.in_round or self._grid.is_attached(one.node_id)) for one in children
+            not (child.member.in_round or self._grid.is_attached(child.node_id))
+            for child in children
         )
 
     def _announce_placement(self) -> None:

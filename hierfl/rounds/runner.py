@@ -236,7 +236,7 @@ class RoundRunner:
         state.buffers = update.buffers
         state.strategy_state = update.strategy_state
         state.round = at.round + 1
-        self.grid.roster.handle(events.RoundClosed([names[one] for one in children.reports]))
+        self.grid.roster.handle(events.RoundClosed([names[node] for node in children.reports]))
         absent = self._list_absent_nodes()
         away = {}
         if self.placer is not None:
@@ -257,7 +257,11 @@ class RoundRunner:
             seconds={names[node]: report.seconds for node, report in children.reports.items()},
             examples=sum(report.examples for _, report in reports),
             traffic=traffic,
-            steps={names[node]: one.steps for node, one in children.reports.items() if one.steps},
+            steps={
+                names[node]: report.steps
+                for node, report in children.reports.items()
+                if report.steps
+            },
         )
         return state.last_result
 
@@ -353,7 +357,7 @@ class RoundRunner:
             ]
             total = edges + sum(weight for weight, _ in controls) or 1.0
             # Decode first: a malformed report must leave the state unchanged.
-            regions = drift.sum_regions([(weight / total, one) for weight, one in controls])
+            regions = drift.sum_regions([(weight / total, control) for weight, control in controls])
             change = merge_models(self.round_start)
             drift.close_round(algorithm, edges / total, regions)
             return change
@@ -565,7 +569,7 @@ def _merge_edge_reports(
     steps: float = settings.steps
     if all(report.steps for report in reports):
         steps = mean_steps or sum(report.share * report.steps for report in reports)
-        reports = [replace(one, share=one.share * steps / one.steps) for one in reports]
+        reports = [replace(report, share=report.share * steps / report.steps) for report in reports]
     change = algorithm.change(state, reports, at)
     if not settings.weight_decay:
         return change

@@ -68,11 +68,13 @@ def decode_shapes(text: str) -> ArrayShapes:
 
 def choose_summed_shapes(offers: Sequence[ArrayShapes]) -> ArrayShapes:
     """Return the arrays that at least three devices have, smallest first, as far as they fit."""
-    counts = Counter(item for shapes in offers for item in shapes.items())
-    frequent = [item for item, count in counts.most_common() if count >= MIN_MASKED_BALLOTS]
+    counts = Counter(named_shape for shapes in offers for named_shape in shapes.items())
+    frequent = [
+        named_shape for named_shape, count in counts.most_common() if count >= MIN_MASKED_BALLOTS
+    ]
     chosen = {}
     room = MAX_SUMMED_VALUES
-    for name, shape in sorted(frequent, key=lambda item: math.prod(item[1])):
+    for name, shape in sorted(frequent, key=lambda named_shape: math.prod(named_shape[1])):
         if name not in chosen and math.prod(shape) <= room:
             chosen[name] = shape
             room -= math.prod(shape)
@@ -101,7 +103,9 @@ def mask_arrays(
         for name, shape in shapes.items()
         for value in np.ravel(arrays[name] if own.get(name) == shape else np.zeros(shape)).tolist()
     ]
-    numbers = [float_to_wide(one if abs(one) <= _MAX_VALUE else _NOT_FINITE) for one in values]
+    numbers = [
+        float_to_wide(value if abs(value) <= _MAX_VALUE else _NOT_FINITE) for value in values
+    ]
     return mask_ballot([], split_into_limbs(numbers), 0, 0, added, subtracted)
 
 

@@ -226,7 +226,9 @@ def open_usage_ledger(config: Config, parent: str, ledger: UsageLedger) -> None:
     """Let a parent of a topology record the usage below it; with `privacy`, not that of devices."""
     tree = config.tree
     roles = tree.roles
-    if config.privacy is not None and any(roles[one] == "device" for one in tree.children[parent]):
+    if config.privacy is not None and any(
+        roles[child] == "device" for child in tree.children[parent]
+    ):
         return
 
     def may_report(child: str, node: str, its_parent: str) -> bool:

@@ -166,7 +166,7 @@ def _build_report(
 ) -> PresenceReport:
     return (
         DevicesAttached(
-            len(names) - len(missing), len(names), tuple(one for one in names if one in missing)
+            len(names) - len(missing), len(names), tuple(name for name in names if name in missing)
         ),
         DeviceStates(tuple(map(astuple, problems))),
         *roster.ask(_describe_waits),

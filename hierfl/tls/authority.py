@@ -94,7 +94,7 @@ def make_certificates(
         ConfigError: if a name cannot be used in a certificate, a file cannot be read or written, or
             the CA expires before the new certificates.
     """
-    added = [_parse_added_device(config, each) for each in dict.fromkeys(add)]
+    added = [_parse_added_device(config, option) for option in dict.fromkeys(add)]
     nodes = [*_list_subjects(config), *filter(None, added)]
     _check_distinct_names(nodes)
     for name in rekey:
