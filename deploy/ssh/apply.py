@@ -18,6 +18,7 @@ import yaml
 
 from hierfl.deploy.ssh.desired_state import (
     DesiredHostState,
+    HostFileEntry,
     pack_tar_archive,
 )
 from hierfl.deploy.ssh.host_facts import HostFacts
@@ -166,14 +167,7 @@ def _sync_files(
         if current.entries.get(entry.path) != entry.format_state()
     ]
     wanted_paths = {entry.path for entry in desired.entries} | set(desired.host_only_keys)
-    extra = (
-        sorted(
-            path
-            for path in current.managed_files
-            if path not in wanted_paths and not path.startswith(desired.kept_folders)
-        )
-        + current.stray_unit_files
-    )
+    unwanted_paths = _list_unwanted_paths(desired, current, wanted_paths)
     obsolete_units = [
         unit
         for unit in current.unit_fingerprints
@@ -183,35 +177,79 @@ def _sync_files(
     script = [
         *_build_chown_commands(desired, current),
         *_build_run_migration_commands(desired, current),
-    ]
-    script += [  # tar would replace a link, for example to a larger disk, by an empty folder
-        f"install -d -m {entry.mode:o} -o {entry.owner} -g root {shlex.quote(entry.path)}"
-        for entry in changed_entries
-        if entry.content is None
-    ]
-    script += ["tar -xpf - -C /"] if files else []
-    for unit in map(shlex.quote, obsolete_units):  # names of files on the host
-        script.append(f"systemctl disable --now {unit}.service")
-        script.append(f"rm {desired.host.paths.started_units_folder}/{unit}")
-    script += [f"rm -d {shlex.quote(path)}" for path in extra]
-    # The names of emptied folders may tell of other nodes' data.
-    folders = {str(folder) for path in extra for folder in PurePosixPath(path).parents}
-    script += [
-        f"rmdir --ignore-fail-on-non-empty {shlex.quote(folder)}"
-        for folder in sorted(folders - wanted_paths, reverse=True)
-        if folder.startswith(f"{desired.host.paths.code}/")
+        *_build_writing_commands(changed_entries),
+        *_build_unit_removal_commands(desired, obsolete_units),
+        *_build_path_removal_commands(desired, unwanted_paths, wanted_paths),
     ]
     if script:
         is_large = sum(len(entry.content or b"") for entry in files) > LARGE_TRANSFER_BYTES
         with _LARGE_TRANSFERS if is_large else nullcontext():
             remote.run_as_root("\n".join(script), pack_tar_archive(files))
+    _report_file_changes(current, changed_entries, obsolete_units, unwanted_paths, report)
+    return bool(script)
+
+
+def _list_unwanted_paths(
+    desired: DesiredHostState, current: HostFacts, wanted_paths: set[str]
+) -> list[str]:
+    """Return the certificates, code and unit files that the host has, but should not have."""
+    unwanted = sorted(
+        path
+        for path in current.managed_files
+        if path not in wanted_paths and not path.startswith(desired.kept_folders)
+    )
+    return unwanted + current.stray_unit_files
+
+
+def _build_writing_commands(entries: list[HostFileEntry]) -> list[str]:
+    """Return the commands that create folders, and unpack the files from standard input."""
+    commands = [  # tar would replace a link, for example to a larger disk, by an empty folder
+        f"install -d -m {entry.mode:o} -o {entry.owner} -g root {shlex.quote(entry.path)}"
+        for entry in entries
+        if entry.content is None
+    ]
+    if any(entry.content is not None for entry in entries):
+        commands.append("tar -xpf - -C /")
+    return commands
+
+
+def _build_unit_removal_commands(desired: DesiredHostState, units: list[str]) -> list[str]:
+    """Return the commands that stop and disable units, and delete their fingerprints."""
+    commands = []
+    for unit in map(shlex.quote, units):  # names of files on the host
+        commands.append(f"systemctl disable --now {unit}.service")
+        commands.append(f"rm {desired.host.paths.started_units_folder}/{unit}")
+    return commands
+
+
+def _build_path_removal_commands(
+    desired: DesiredHostState, unwanted_paths: list[str], wanted_paths: set[str]
+) -> list[str]:
+    """Return the commands that delete paths, and the folders of code that become empty."""
+    commands = [f"rm -d {shlex.quote(path)}" for path in unwanted_paths]
+    # The names of emptied folders may tell of other nodes' data.
+    folders = {str(folder) for path in unwanted_paths for folder in PurePosixPath(path).parents}
+    commands += [
+        f"rmdir --ignore-fail-on-non-empty {shlex.quote(folder)}"
+        for folder in sorted(folders - wanted_paths, reverse=True)
+        if folder.startswith(f"{desired.host.paths.code}/")
+    ]
+    return commands
+
+
+def _report_file_changes(
+    current: HostFacts,
+    changed_entries: list[HostFileEntry],
+    obsolete_units: list[str],
+    removed_paths: list[str],
+    report: LineReporter,
+) -> None:
     for entry in changed_entries:
         report(f"{entry.path} {'changed' if entry.path in current.entries else 'created'}")
     for unit in obsolete_units:
         report(f"{unit} stopped: it no longer belongs to this host")
-    for path in extra:
+    for path in removed_paths:
         report(f"{path} removed")
-    return bool(script)
 
 
 def _sync_journal(
