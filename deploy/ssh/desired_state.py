@@ -157,30 +157,14 @@ class DesiredHostState:
         if config.app is not None:
             self.app_folders = [f"{paths.work}/{node}" for node in host.nodes]
         certificates, self.host_only_keys = _collect_certificate_entries(config, host, self.units)
-        files = {**(code or {})}
         if encoder is not None:
             config = replace_config_values(config, {"data.encoder": encoder.name})
-            files |= encoder.contents if self.encoder else {}
         elif self.encoder is not None:
             self.kept_folders = (f"{PurePosixPath(paths.code, self.encoder)}/",)
-        if config.start_from is not None and _should_copy_model(config, host):
-            files |= _read_initial_model(config.start_from)
-        known = {} if topologies is None else topologies
+        files = _collect_code_files(config, host, code, encoder if self.encoder else None)
         config = _select_host_settings(config, host)
-        node_config = config.app.node_config if config.app else {}
-        key = (host.data, paths, CLOUD in host.nodes, tuple(config.meter), *node_config)
-        if key not in known:
-            known[key] = _make_topology_entry(config, host)
-        topology = known[key]
-        if topology.owner != "root":
-            topology = replace(topology, owner=host.user)
-        data_paths = {
-            f"{paths.code}/{path}" for path, content in (data or {}).items() if content is not None
-        }
-        code_entries = [
-            replace(entry, mode=0o400, owner=host.user) if entry.path in data_paths else entry
-            for entry in iter_folder_entries(paths.code, {**files, **(data or {})})
-        ]
+        topology = _make_cached_topology_entry(config, host, topologies)
+        code_entries = _list_code_entries(host, files, data or {})
         self.entries = [
             HostFileEntry(paths.config, 0o755, "root", None),
             HostFileEntry(paths.started_units_folder, 0o755, "root", None),
@@ -188,12 +172,8 @@ class DesiredHostState:
             *certificates,
             *code_entries,
             HostFileEntry(paths.state, 0o750, host.user, None),
+            *_iter_unit_file_entries(config, host, self.units),
         ]
-        for role in dict.fromkeys(unit.role for unit in self.units):
-            text = render_unit_file(role, config, host, host.interpreter)
-            self.entries.append(
-                HostFileEntry(get_unit_file_path(role), 0o644, "root", text.encode())
-            )
 
     def compute_fingerprint(self, unit: SystemdUnit, package: InstallPackage | None) -> str:
         """Return a hash of what a unit depends on; if it changes, the unit is restarted."""
@@ -225,6 +205,42 @@ def iter_folder_entries(folder: str, files: Mapping[str, bytes | None]) -> Itera
             yield HostFileEntry(f"{folder}/{path}", 0o644, "root", content)
 
 
+def _collect_code_files(
+    config: Config,
+    host: InventoryHost,
+    code: Mapping[str, bytes] | None,
+    encoder: EncoderFiles | None,
+) -> dict[str, bytes]:
+    """Return the user's modules, the encoder and the initial model, by path in the code folder."""
+    files = {**(code or {})}
+    if encoder is not None:
+        files |= encoder.contents
+    if config.start_from is not None and _should_copy_model(config, host):
+        files |= _read_initial_model(config.start_from)
+    return files
+
+
+def _list_code_entries(
+    host: InventoryHost, files: Mapping[str, bytes], data: Mapping[str, bytes | None]
+) -> list[HostFileEntry]:
+    """Return the entries of a host's code folder; only the nodes' user can read the data files."""
+    folder = host.paths.code
+    data_paths = {f"{folder}/{path}" for path, content in data.items() if content is not None}
+    return [
+        replace(entry, mode=0o400, owner=host.user) if entry.path in data_paths else entry
+        for entry in iter_folder_entries(folder, {**files, **data})
+    ]
+
+
+def _iter_unit_file_entries(
+    config: Config, host: InventoryHost, units: list[SystemdUnit]
+) -> Iterator[HostFileEntry]:
+    """Yield one unit file for each role that the units have."""
+    for role in dict.fromkeys(unit.role for unit in units):
+        text = render_unit_file(role, config, host, host.interpreter)
+        yield HostFileEntry(get_unit_file_path(role), 0o644, "root", text.encode())
+
+
 def _select_host_settings(config: Config, host: InventoryHost) -> Config:
     """Return a configuration without the settings of other hosts' nodes."""
     tree = config.tree
@@ -246,6 +262,21 @@ def _read_initial_model(weights: Path) -> dict[str, bytes]:
 def _should_copy_model(config: Config, host: InventoryHost) -> bool:
     """Return whether the host runs the cloud and the `start_from` file exists on this machine."""
     return CLOUD in host.nodes and config.start_from is not None and config.start_from.is_file()
+
+
+def _make_cached_topology_entry(
+    config: Config, host: InventoryHost, topologies: TopologyFileCache | None
+) -> HostFileEntry:
+    """Return a host's topology file, which is rendered once for hosts with the same settings."""
+    known = {} if topologies is None else topologies
+    node_config = config.app.node_config if config.app else {}
+    key = (host.data, host.paths, CLOUD in host.nodes, tuple(config.meter), *node_config)
+    if key not in known:
+        known[key] = _make_topology_entry(config, host)
+    topology = known[key]
+    if topology.owner != "root":  # the cached file may belong to the user of another host
+        topology = replace(topology, owner=host.user)
+    return topology
 
 
 def _make_topology_entry(config: Config, host: InventoryHost) -> HostFileEntry:
