@@ -198,29 +198,62 @@ def _add_runs(health: FederationHealth, deployment: Deployment, runs: HubRuns, n
         last = runs.folders[-1]
         health.run = {**(status or {}), "number": runs.get_number(last), "state": _get_state(runs)}
         health.warnings = list_result_warnings(last, read_summary_or_empty(last) or None)
-    if pause and pause.get("awaited"):
-        health.next_run = pause["awaited"][0]
-    elif is_cloud_up and (repeat := deployment.config.repeat):
-        health.next_run = _describe_schedule(repeat)
+    health.next_run = _describe_next_run(deployment, pause, is_cloud_up)
     # The problem of a failed unit has the cause already, from the journal.
     if failure and not failure.is_overcome and not (cloud and cloud.cause):
-        run = "The run" if failure.run is None else f"Run {failure.run}"
-        retry = f"When that is corrected, try again: {deployment.format_command('train')}"
-        health.problems.append(f"{run} has failed: {failure.cause}\n{retry}")
-    written = None
-    if pause and now - pause["written"] > MAX_PAUSE_UPDATE_INTERVAL_S + STATUS_STALE_AFTER_S:
-        written = pause["written"]
-    elif status and runs.unfinished in runs.locked and now - status["written"] > _RUN_SILENCE_S:
-        written = status["written"]
-    elif is_cloud_up and cloud and not (pause or runs.locked or runs.is_over):
-        # It neither trains nor waits for a run, as when its certificate is not valid yet.
-        silent_s = min(cloud.age_s, now - runs.changed_at)
-        written = now - silent_s if silent_s > _RUN_SILENCE_S else None
+        health.problems.append(_describe_run_failure(deployment, failure))
+    written = _find_start_of_silence(runs, cloud, status, pause, now)
     if written is not None:
         logs = deployment.format_command("logs")
         health.problems.append(
             f"The cloud has not responded since {format_time(written)}.\nSee its log: {logs}"
         )
+
+
+def _find_start_of_silence(
+    runs: HubRuns,
+    cloud: UnitState | None,
+    status: Mapping[str, Any] | None,
+    pause: Mapping[str, Any] | None,
+    now: float,
+) -> float | None:
+    """Return since when a stuck cloud has written nothing; None if the cloud is not stuck.
+
+    Args:
+        runs: the cloud's runs.
+        cloud: the state of the cloud's unit.
+        status: the last run's status.json.
+        pause: the status that the cloud writes while it waits for the next run.
+        now: the time by the hub's clock, in seconds since 1970 like the result.
+    """
+    written: float | None = None
+    if pause and now - pause["written"] > MAX_PAUSE_UPDATE_INTERVAL_S + STATUS_STALE_AFTER_S:
+        written = pause["written"]
+    elif status and runs.unfinished in runs.locked and now - status["written"] > _RUN_SILENCE_S:
+        written = status["written"]
+    elif cloud and cloud.condition == "running" and not (pause or runs.locked or runs.is_over):
+        # The cloud neither trains nor waits for a run, as when its certificate is not valid yet.
+        silent_s = min(cloud.age_s, now - runs.changed_at)
+        written = now - silent_s if silent_s > _RUN_SILENCE_S else None
+    return written
+
+
+def _describe_run_failure(deployment: Deployment, failure: RunFailure) -> str:
+    run = "The run" if failure.run is None else f"Run {failure.run}"
+    retry = f"When that is corrected, try again: {deployment.format_command('train')}"
+    return f"{run} has failed: {failure.cause}\n{retry}"
+
+
+def _describe_next_run(
+    deployment: Deployment, pause: Mapping[str, Any] | None, is_cloud_up: bool
+) -> str | None:
+    """Return what a pausing cloud waits for, or else a running cloud's schedule, or None."""
+    if pause and pause.get("awaited"):
+        awaited: list[str] = pause["awaited"]
+        return awaited[0]
+    if is_cloud_up and (repeat := deployment.config.repeat):
+        return _describe_schedule(repeat)
+    return None
 
 
 def _describe_schedule(repeat: Repeat) -> str:
