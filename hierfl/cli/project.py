@@ -169,17 +169,12 @@ def init(
     from hierfl.scaffold.write import ProjectSettings, create_project, find_project_data
 
     _check_privacy_options(privacy, epsilon)
-    if metered and (boards or epsilon is not None):
-        raise ConfigError(
-            "--metered",
-            f"takes local steps, but {'--boards' if boards else '--epsilon'} votes at every step",
-            "Leave out --metered, and lower algorithm.rounds in the topology for fewer bytes.",
-        )
+    _check_metered_option(metered, boards, epsilon)
     if hub is not None:
-        if boards or machines == "one":
-            other = "--boards" if boards else "--machines one"
-            raise ConfigError("--hub", f"cannot be combined with {other}", "Give one of them.")
-        hub, machines, edges = parse_hub(hub), "hosts", edges or 1
+        _check_hub_option(boards, machines)
+        hub = parse_hub(hub)
+        machines = "hosts"
+        edges = edges or 1
     schedule = None if repeat is None else parse_repeat(repeat)
     name = str(data)
     source = None if name == DATA_CHOICES[0] else data
@@ -187,48 +182,33 @@ def init(
     found = None if name in DATA_CHOICES[1:] else find_project_data(folder, source, choices)
     if found is not None:
         print(escape_unprintable(f"found: {found}"))
-        if (
-            not boards
-            and sys.stdin.isatty()
-            and (wanted := _ask_for_forecast(found.proposal, choices))
-        ):
-            choices = wanted
-            found = find_project_data(folder, source, choices)
-        elif found.proposal.target_choices and sys.stdin.isatty():
-            choices = _ask_for_target(found.proposal, choices)
+        if answered := _ask_what_to_predict(found.proposal, choices, boards):
+            choices = answered
             found = find_project_data(folder, source, choices)
     elif choices.target is not None or reader is not None:
-        option = "--forecast" if forecast else "--reader" if target is None else "--target"
+        option = _name_data_option(forecast, target)
         raise ConfigError(option, "needs your own data", "Name their folder with --data.")
     elif data is None:
         name = _ask_if_missing(
             "Your own data, or a built-in data set?", None, "own", click.Choice(DATA_CHOICES)
         )
-    default_task = found.task if found else "classification"
-    known_task = choices.task if choices.horizon is None else default_task
-    task = _ask_if_missing("Which task?", known_task, default_task, click.Choice(TASK_CHOICES))
+    task = _ask_for_task(choices, found.task if found else "classification")
     if found is not None and task != found.task:
         found = find_project_data(folder, source, replace(choices, task=task))
     chosen = found or (None if name == DATA_CHOICES[0] else name)
     device_count = len(found.devices) if found else 0
-    min_for_two_edges = 6 if privacy == "secure-sum" else 4
+    edge_count = _ask_for_edge_count(edges, device_count, privacy)
+    devices_per_edge = _ask_for_devices_per_edge(devices, device_count)
+    machines = _ask_if_missing(
+        "On one machine, or on several hosts?", machines, "one", click.Choice(MACHINE_CHOICES)
+    )
     project = ProjectSettings(
         folder,
         chosen,
         task,
-        _ask_if_missing(
-            "How many edges?",
-            edges,
-            1 if 0 < device_count < min_for_two_edges else 2,
-            click.IntRange(1, 200),
-        ),
-        1
-        if device_count
-        else _ask_if_missing("How many devices per edge?", devices, 3, click.IntRange(1, 999)),
-        _ask_if_missing(
-            "On one machine, or on several hosts?", machines, "one", click.Choice(MACHINE_CHOICES)
-        )
-        == "hosts",
+        edge_count,
+        devices_per_edge,
+        machines == "hosts",
         privacy,
         epsilon,
         boards,
@@ -246,6 +226,29 @@ def _check_privacy_options(privacy: str | None, epsilon: float | None) -> None:
         raise ConfigError("--privacy", "sign-dp needs a budget, such as --epsilon 4")
 
 
+def _check_metered_option(metered: bool, boards: bool, epsilon: float | None) -> None:
+    if metered and (boards or epsilon is not None):
+        raise ConfigError(
+            "--metered",
+            f"takes local steps, but {'--boards' if boards else '--epsilon'} votes at every step",
+            "Leave out --metered, and lower algorithm.rounds in the topology for fewer bytes.",
+        )
+
+
+def _check_hub_option(boards: bool, machines: str | None) -> None:
+    """Raise ConfigError if an option was given that cannot be combined with `--hub`."""
+    if boards or machines == "one":
+        conflict = "--boards" if boards else "--machines one"
+        raise ConfigError("--hub", f"cannot be combined with {conflict}", "Give one of them.")
+
+
+def _name_data_option(forecast: str | None, target: str | None) -> str:
+    """Return which option for the user's own data was given: --forecast, --target or --reader."""
+    if forecast:
+        return "--forecast"
+    return "--reader" if target is None else "--target"
+
+
 def _add_forecast_options(
     choices: DataChoices, column: str | None, horizon: str | None
 ) -> DataChoices:
@@ -257,6 +260,17 @@ def _add_forecast_options(
     if choices.target is not None:
         raise ConfigError("--forecast", "cannot be combined with --target", "Give one of them.")
     return replace(choices, target=column, horizon="1" if horizon is None else horizon)
+
+
+def _ask_what_to_predict(
+    proposal: ReaderProposal, choices: DataChoices, boards: bool
+) -> DataChoices | None:
+    """On a terminal, ask for a forecast or a target; return the new choices, or else None."""
+    if not boards and sys.stdin.isatty() and (wanted := _ask_for_forecast(proposal, choices)):
+        return wanted
+    if proposal.target_choices and sys.stdin.isatty():
+        return _ask_for_target(proposal, choices)
+    return None
 
 
 def _ask_for_forecast(proposal: ReaderProposal, choices: DataChoices) -> DataChoices | None:
@@ -281,6 +295,29 @@ def _ask_for_target(proposal: ReaderProposal, choices: DataChoices) -> DataChoic
     if answer in names:
         return replace(choices, target=names[answer])
     return replace(choices, task="reconstruction")
+
+
+def _ask_for_task(choices: DataChoices, default: str) -> str:
+    """Return the chosen task, and ask if there is none; a forecast always has the default task."""
+    known_task = choices.task if choices.horizon is None else default
+    task: str = _ask_if_missing("Which task?", known_task, default, click.Choice(TASK_CHOICES))
+    return task
+
+
+def _ask_for_edge_count(given: int | None, found_devices: int, privacy: str | None) -> int:
+    """Return the number of edges; the default is 2, or 1 if the data have too few devices."""
+    min_for_two_edges = 6 if privacy == "secure-sum" else 4
+    default = 1 if 0 < found_devices < min_for_two_edges else 2
+    count: int = _ask_if_missing("How many edges?", given, default, click.IntRange(1, 200))
+    return count
+
+
+def _ask_for_devices_per_edge(given: int | None, found_devices: int) -> int:
+    """Return the number of devices of each edge; 1, without a question, if the data name them."""
+    if found_devices:
+        return 1
+    count: int = _ask_if_missing("How many devices per edge?", given, 3, click.IntRange(1, 999))
+    return count
 
 
 def _ask_if_missing(question: str, given: Any, default: Any, kind: click.ParamType[Any]) -> Any:
