@@ -198,10 +198,8 @@ def read_csv(
         DataError: if a file, a column or a cell is missing or invalid.
     """
     learns_classes = targets == "classes" and settings.target is not None
-    if learns_classes and len(settings.target or ()) > 1:
-        raise DataError(
-            f"{CSV_KEY}.target has {len(settings.target or ())} columns, but classes need one"
-        )
+    if learns_classes:
+        _check_single_target(settings)
     paths = _find_table_files(settings, root)
     unreadable: dict[str, str] = {}
     split_files = [open_tables(split, settings, unreadable) for split in paths]
@@ -221,15 +219,14 @@ def read_csv(
     splits = read_splits(np.float32)
     remarks = _report_damage(all_files, unreadable, sum(map(len, paths)), max_damaged_share)
     needs_float64 = _check_precision(source, splits, columns, feature_count)
-    if needs_float64 and any(split.rows.dtype != np.float64 for split in splits):
+    if needs_float64 and _have_rounded_rows(splits):
         splits.clear()  # frees the float32 rows before the files are read again
         splits = read_splits(np.float64)
 
     tables = [split.rows for split in splits]
     categories, labels = _sort_words(source, settings, features, columns, tables)
 
-    has_indicators = settings.missing == "mean" and not (window or scores_inputs)
-    indicated = find_incomplete_columns(features, *tables) if has_indicators else []
+    indicated = _choose_indicated_columns(settings, features, tables, window, scores_inputs)
     fills_targets = bool(horizon) and not settings.has_former_rules
     samples: list[Batch] = []
     notes: list[DataNote] = []
@@ -251,26 +248,12 @@ def read_csv(
             samples.append(_arrange_samples(table, is_plain=not (categories or needs_float64)))
         else:
             if horizon is None:
-                horizon = 0 if settings.class_from or (stride and learns_classes) else 1
-            is_padded = settings.padding is not None
-            # Padding after a change of class would give that change away.
-            if learns_classes and not (horizon or is_padded or settings.transitions):
+                horizon = _choose_default_horizon(settings, stride, learns_classes)
+            if learns_classes and _omits_class_changes(settings, horizon):
                 parts = split_at_class_changes(series_lengths, rows[:, feature_count])
                 selection.note_omitted_transitions(series_lengths, parts, window)
                 series_lengths = parts
-            windows = WindowSamples(
-                table,
-                series_lengths,
-                window,
-                None,
-                split.recordings,
-                stride or 1,
-                horizon,
-                is_padded,
-            )
-            windows.times = split.times if horizon else None
-            if windows.horizon and settings.max_gap:
-                windows = selection.skip_late_targets(windows, split.find_late_rows(), split.order)
+            windows = split.cut_windows(table, series_lengths, selection, stride, horizon)
             samples.append(selection.select_windows(windows, series_lengths, split.order))
         notes += selection.report(source, is_test=split is not splits[0])
     return Data(
@@ -284,6 +267,42 @@ def read_csv(
         remarks=remarks or (),
         notes=(*notes, *report_skipped_checks(root, [split.skipped_check for split in splits])),
     )
+
+
+def _check_single_target(settings: Csv) -> None:
+    """Raise a DataError if the classes would have to come from several target columns."""
+    if len(settings.target or ()) > 1:
+        raise DataError(
+            f"{CSV_KEY}.target has {len(settings.target or ())} columns, but classes need one"
+        )
+
+
+def _have_rounded_rows(splits: Sequence[_CsvSplitRows]) -> bool:
+    """Return whether the rows of any split were read with less precision than float64."""
+    return any(split.rows.dtype != np.float64 for split in splits)
+
+
+def _choose_indicated_columns(
+    settings: Csv,
+    features: TableColumns,
+    tables: Sequence[Array],
+    window: int | None,
+    scores_inputs: bool,
+) -> list[str]:
+    """Return the features that get a further input, which says whether their value is missing."""
+    has_indicators = settings.missing == "mean" and not (window or scores_inputs)
+    return find_incomplete_columns(features, *tables) if has_indicators else []
+
+
+def _choose_default_horizon(settings: Csv, stride: int | None, learns_classes: bool) -> int:
+    """Return 0 if a window has the class of its own rows, and 1 if it predicts the next row."""
+    return 0 if settings.class_from or (stride and learns_classes) else 1
+
+
+def _omits_class_changes(settings: Csv, horizon: int) -> bool:
+    """Return whether windows are left out if the class changes within their rows."""
+    # Padding after a change of class would give that change away.
+    return not (horizon or settings.padding is not None or settings.transitions)
 
 
 def _sort_words(
@@ -673,55 +692,120 @@ class _CsvSplitRows:
         """Fill or drop missing values; return the rows and each series' segment lengths."""
         rows = self.rows
         settings = self._settings
-        words = self._columns.encoders
         series, after_gap = (
             self._series.split_into_series() if self._series else ([], np.zeros(0, bool))
         )
-        data_warnings.warn_about_sentinel_values(path, self._columns, rows)
-        if self._window and settings.series is None and series:
-            data_warnings.warn_about_counter_restart(path, self._columns, rows, series[0])
-        fills_cells = self._fills_missing and np.isnan(rows[:, : self._feature_count]).any()
-        if self._series and (fills_cells or (self._window or 0) > 1):
-            self.skipped_check = self._series.skipped_check
-        if settings.max_gap:
-            is_empty = np.asarray(np.isnan(rows[:, : self._feature_count]).all(1))
-            selection.skip_long_gaps(find_long_silences(is_empty, series, settings.max_gap))
-        origins = self._classify_cells(series)
-        if selection.scores_inputs and settings.missing == "mean":
-            origins = np.zeros(rows.shape, np.uint8) if origins is None else origins
-            origins[np.isnan(rows) & (origins != CellOrigin.OUTAGE)] = CellOrigin.FILLED
-        if fills_targets and self._fills_missing and origins is not None:
-            self._fill_targets(series, origins)
-        if fills_cells:
-            features = rows[:, : self._feature_count]
-            if settings.missing == "linear":
-                warn_once_per_folder(path, self._describe_linear_filling())
-            fill_series(features, series, words, settings, has_window=bool(self._window))
+        self._warn_about_values(path, series)
+        origins = self._fill_missing_cells(path, series, selection, fills_targets)
         if settings.anomaly_label:
             selection.skip_anomalies(path, np.array(self._is_anomaly, bool))
         elif settings.missing is None and origins is None and not series:
             return rows, []
-        missing = np.isnan(rows)
-        needs_words = settings.missing == "drop" and settings.missing_words != "keep"
-        missing[:, [place for place in words if place < self._feature_count]] &= needs_words
-        missing[:, : self._feature_count] &= not settings.fills_with_mean
+        missing = self._find_missing_cells()
         selection.add_skipped_classes(self._skipped_classes)
         is_complete = selection.select_rows(missing, origins, has_window=bool(self._window))
         if not (self._window or settings.series) or not series:
             self.row_origins.kept = is_complete
             self.order = np.flatnonzero(is_complete)
             return _reorder_in_place(rows, self.order), []
+        return self._order_by_series(series, after_gap, is_complete)
+
+    def _warn_about_values(self, path: Path, series: Sequence[Array]) -> None:
+        """Warn about numbers that may stand for a missing value, and counters that restart."""
+        data_warnings.warn_about_sentinel_values(path, self._columns, self.rows)
+        if self._window and self._settings.series is None and series:
+            data_warnings.warn_about_counter_restart(path, self._columns, self.rows, series[0])
+
+    def _fill_missing_cells(
+        self, path: Path, series: Sequence[Array], selection: RowSelection, fills_targets: bool
+    ) -> Array | None:
+        """Fill in missing cells from their series, in place, and leave out long silences.
+
+        Returns:
+            The `CellOrigin` of each cell, [n, f + k]; None if all cells are measured.
+        """
+        settings = self._settings
+        features = self.rows[:, : self._feature_count]
+        fills_cells = self._fills_missing and np.isnan(features).any()
+        if self._series and (fills_cells or (self._window or 0) > 1):
+            self.skipped_check = self._series.skipped_check
+        if settings.max_gap:
+            is_empty = np.asarray(np.isnan(features).all(1))
+            selection.skip_long_gaps(find_long_silences(is_empty, series, settings.max_gap))
+        origins = self._classify_cells(series)
+        if selection.scores_inputs and settings.missing == "mean":
+            origins = self._mark_mean_filled_cells(origins)
+        if fills_targets and self._fills_missing and origins is not None:
+            self._fill_targets(series, origins)
+        if fills_cells:
+            if settings.missing == "linear":
+                warn_once_per_folder(path, self._describe_linear_filling())
+            words = self._columns.encoders
+            fill_series(features, series, words, settings, has_window=bool(self._window))
+        return origins
+
+    def _mark_mean_filled_cells(self, origins: Array | None) -> Array:
+        """Return the cells' origins, with `FILLED` for the missing cells outside of outages."""
+        origins = np.zeros(self.rows.shape, np.uint8) if origins is None else origins
+        origins[np.isnan(self.rows) & (origins != CellOrigin.OUTAGE)] = CellOrigin.FILLED
+        return origins
+
+    def _find_missing_cells(self) -> Array:
+        """Return the cells that lack a value which their row needs, bool [n, f + k]."""
+        settings = self._settings
+        words = self._columns.encoders
+        missing: Array = np.isnan(self.rows)
+        needs_words = settings.missing == "drop" and settings.missing_words != "keep"
+        missing[:, [place for place in words if place < self._feature_count]] &= needs_words
+        missing[:, : self._feature_count] &= not settings.fills_with_mean
+        return missing
+
+    def _order_by_series(
+        self, series: Sequence[Array], after_gap: Array, is_complete: Array
+    ) -> tuple[Array, list[list[int]]]:
+        """Return the complete rows, series after series, and each series' segment lengths."""
         # A gap in time or a dropped row starts a new segment, so that no window spans it.
-        parts = (np.cumsum(after_gap[one] | ~is_complete[one])[is_complete[one]] for one in series)
+        parts = (
+            np.cumsum(after_gap[indices] | ~is_complete[indices])[is_complete[indices]]
+            for indices in series
+        )
         lengths = [np.unique(part, return_counts=True)[1].tolist() for part in parts]
-        order = np.concatenate([one[is_complete[one]] for one in series])
+        order = np.concatenate([indices[is_complete[indices]] for indices in series])
         self.order = order
         assert self._series is not None
         if np.isfinite(self._series.times).any():
             self.times = self._series.times[order]
         self.recordings = self._series.list_recordings(series, after_gap, is_complete)
         self.row_origins.kept = order
-        return _reorder_in_place(rows, order), [*filter(None, lengths)]
+        return _reorder_in_place(self.rows, order), [*filter(None, lengths)]
+
+    def cut_windows(
+        self,
+        table: TableSamples,
+        series_lengths: Sequence[Sequence[int]],
+        selection: RowSelection,
+        stride: int | None,
+        horizon: int,
+    ) -> WindowSamples:
+        """Return the windows over the rows that `clean_and_order_rows` has returned.
+
+        With `csv.max_gap`, a window is left out if a gap in time lies before its target.
+        """
+        assert self._window is not None
+        windows = WindowSamples(
+            table,
+            series_lengths,
+            self._window,
+            None,
+            self.recordings,
+            stride or 1,
+            horizon,
+            self._settings.padding is not None,
+        )
+        windows.times = self.times if horizon else None
+        if windows.horizon and self._settings.max_gap:
+            return selection.skip_late_targets(windows, self.find_late_rows(), self.order)
+        return windows
 
     def find_late_rows(self) -> Array:
         """Return which of the rows that `clean_and_order_rows` has returned follow a gap."""
