@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 
 import numpy as np
-from flwr.app import Array, Message, RecordDict
+from flwr.app import Array, ArrayRecord, Message, RecordDict
 
 from hierfl.errors import PayloadError
 from hierfl.flower.compression import payloads
@@ -46,48 +46,47 @@ class ReplyAverager:
         If the replies differ in their arrays or lack a weight, they are left to the strategy. So
         are integers, which Flower's strategies round in different ways, and the flat format.
         """
-        contents = [
-            reply.content
-            for reply in replies
-            if reply.has_content()
-            and is_train_message(reply)
-            and not (has_failed_status(reply.content) or payloads.is_flat(reply.content))
-        ]
+        contents = _select_trained_contents(replies)
         if len(contents) < 2 or any(len(content.array_records) != 1 for content in contents):
             return
         models = [model for content in contents for model in content.array_records.values()]
-        schemas = {
-            tuple((name, read_shape_and_dtype(array)) for name, array in model.items())
-            for model in models
-        }
+        has_one_schema = _have_same_schema(models)
         weights = [_find_weight(content, weight_key) for content in contents]
-        if len(schemas) != 1 or not 0 < sum(weights) < math.inf:
+        if not has_one_schema or not 0 < sum(weights) < math.inf:
             return
-        limit = max(
-            payloads.compute_reply_limit(list_arrays(content).values())
-            for content in {id(request.content): request.content for request in requests}.values()
-        )
-        try:
-            for model in models:
-                payloads.check_coordinate_limit(model.values(), limit)
-        except PayloadError:
+        if _exceed_reply_limit(models, requests):
             return  # the server names the node
-        record = requests[0].content.config_records.get(ONEBIT_RECORD_KEY)
+        earlier_errors = self._take_earlier_errors(requests[0])
+        for name in list(models[0]):
+            self._average_array(name, models, weights, earlier_errors)
+
+    def _take_earlier_errors(self, request: Message) -> dict[Hashable, Floats]:
+        """Remove and return the last means' rounding errors; {} if a new session has begun."""
+        record = request.content.config_records.get(ONEBIT_RECORD_KEY)
         session = None if record is None else record.get("session")
         earlier_errors = self._errors if session == self._session else {}
         self._errors = {}
         self._session = session
-        for name in list(models[0]):
-            # The means of any groups, each with its replies' weights, add up to the same sum.
-            groups = defaultdict(list)
-            for model, weight in zip(models, weights, strict=True):
-                if (kind := _find_kind(model[name])) is not None:
-                    groups[name, kind].append((model, weight))
-            for key, members in groups.items():
-                arrays = [(model[name], weight) for model, weight in members]
-                if (mean := self._average_group(key, arrays, earlier_errors.get(key))) is not None:
-                    for model, _ in members:
-                        model[name] = mean
+        return earlier_errors
+
+    def _average_array(
+        self,
+        name: str,
+        models: Sequence[ArrayRecord],
+        weights: Sequence[float],
+        earlier_errors: Mapping[Hashable, Floats],
+    ) -> None:
+        """Replace the named array of each model by the mean of the arrays of the same kind."""
+        # The means of any groups, each with its replies' weights, add up to the same sum.
+        groups = defaultdict(list)
+        for model, weight in zip(models, weights, strict=True):
+            if (kind := _find_kind(model[name])) is not None:
+                groups[name, kind].append((model, weight))
+        for key, members in groups.items():
+            arrays = [(model[name], weight) for model, weight in members]
+            if (mean := self._average_group(key, arrays, earlier_errors.get(key))) is not None:
+                for model, _ in members:
+                    model[name] = mean
 
     def _average_group(
         self, key: Hashable, arrays: Sequence[tuple[Array, float]], error: Floats | None
@@ -116,6 +115,40 @@ class ReplyAverager:
         if error is not None:
             self._errors[key] = error
         return mean
+
+
+def _select_trained_contents(replies: Sequence[Message]) -> list[RecordDict]:
+    """Return the contents of the successful replies to train messages, except the flat format."""
+    return [
+        reply.content
+        for reply in replies
+        if reply.has_content()
+        and is_train_message(reply)
+        and not (has_failed_status(reply.content) or payloads.is_flat(reply.content))
+    ]
+
+
+def _have_same_schema(models: Sequence[ArrayRecord]) -> bool:
+    """Return whether the models agree in the names, order, shapes and dtypes of their arrays."""
+    schemas = {
+        tuple((name, read_shape_and_dtype(array)) for name, array in model.items())
+        for model in models
+    }
+    return len(schemas) == 1
+
+
+def _exceed_reply_limit(models: Sequence[ArrayRecord], requests: Sequence[Message]) -> bool:
+    """Return whether any model would decode to more coordinates than the largest request allows."""
+    limit = max(
+        payloads.compute_reply_limit(list_arrays(content).values())
+        for content in {id(request.content): request.content for request in requests}.values()
+    )
+    try:
+        for model in models:
+            payloads.check_coordinate_limit(model.values(), limit)
+    except PayloadError:
+        return True
+    return False
 
 
 _EXACT = "exact"
