@@ -521,23 +521,33 @@ class ParentMembership:
             return [wait for wait in self._iter_start_waits() if wait.until > now]
         if self.phase is ParentPhase.IDLE:
             return []
-        policy = self.policy
-        ends = {name: until for name, until, _ in self._iter_round_deadlines() if until > now}
-        unable = [member for member in self.members.values() if self._is_unable(member)]
-        for member in () if policy.fails_over else unable:
-            if member.is_lost and member.missed:  # a round has gone on without it already
-                ends.pop(member.name, None)
-        is_blocked = len(self.members) - len(unable) < self._count_fewest_members()
-        for member in unable:
-            is_awaited = policy.waits_for_slow and member.standing is MemberStanding.AWAITED
-            if not member.is_guest and (is_blocked or (is_awaited and not policy.fails_over)):
-                ends[member.name] = member.since + policy.patience if member.is_lost else math.inf
+        ends = self._find_wait_ends(now)
         waits = {name: ChildWait(name, until) for name, until in ends.items()}
         for name, member in self.members.items():
             is_covered = name in ends or (member.is_connected and member.in_round)
             if member.restarts >= MAX_RESTARTS and is_covered:
                 waits[name] = ChildWait(name, ends.get(name, math.inf), _describe_restarts(member))
         return [*waits.values()]
+
+    def _find_wait_ends(self, now: float) -> dict[str, float]:
+        """Return until when the open round waits for each child that cannot work, by name."""
+        policy = self.policy
+        ends = {name: until for name, until, _ in self._iter_round_deadlines() if until > now}
+        unable = [member for member in self.members.values() if self._is_unable(member)]
+        if not policy.fails_over:
+            for member in unable:
+                if member.is_lost and member.missed:  # a round has gone on without it already
+                    ends.pop(member.name, None)
+        is_blocked = len(self.members) - len(unable) < self._count_fewest_members()
+        for member in unable:
+            if not member.is_guest and (is_blocked or self._awaits_beyond_quorum(member)):
+                ends[member.name] = member.since + policy.patience if member.is_lost else math.inf
+        return ends
+
+    def _awaits_beyond_quorum(self, member: MemberState) -> bool:
+        """Return whether a child that cannot work is waited for although the others suffice."""
+        is_awaited = self.policy.waits_for_slow and member.standing is MemberStanding.AWAITED
+        return is_awaited and not self.policy.fails_over
 
     def list_spared_children(self, now: float) -> list[str]:
         """Return the edges and regions that cannot work, and without which this parent goes on."""
