@@ -142,28 +142,85 @@ def _parse_line(line: str, known: set[str], complete: bool, digits: int) -> set[
         ValueError: if it is not clear whom the line revokes.
     """
     serials: set[int] = set()
-    words = [word for word in _WORD.finditer(line) if word[0] not in _IGNORED_WORDS]
+    words = _find_words(line)
     last_entry: re.Match[str] | None = None  # a name, or a number that cannot be a date
     for before, word in zip([None, *words], words, strict=False):
-        begins_item = before is None or _is_separated(line, before, word)
-        follows_entry = last_entry is not None and not _is_separated(line, last_entry, word)
-        number = re.sub("^0x|[: ]", "", word["number"] or "")
-        is_long = len(number) >= max(digits, _MIN_DIGITS_AMONG_WORDS)
-        is_name = bool(_split_words(word[0]) & known)
-        if is_long and follows_entry and last_entry and not last_entry["number"]:
-            continue  # a comment on a node, which is revoked with all its certificates
-        if is_long or (len(number) >= digits and begins_item and not follows_entry):
+        role = _classify_word(line, word, before, last_entry, known, digits)
+        if role.is_comment:
+            continue
+        if role.is_serial:
             # A serial number has at most 40 hexadecimal digits; a longer one is Python's decimal.
-            serials.add(int(number, 16 if len(number) <= 40 else 10))
-        elif complete and not is_name and (begins_item or last_entry is None):
+            serials.add(int(role.number, 16 if len(role.number) <= 40 else 10))
+        elif complete and role.may_be_mistyped:
             _refuse_mistyped_name(word[0], known)
-        if is_name or is_long:
-            if follows_entry:
+        if role.is_entry:
+            if role.follows_entry:
                 raise ValueError(f"is {word[0]} revoked, or part of a comment?")
             last_entry = word
     if complete and words and last_entry is None and not serials:
         raise _unknown_word_error(words[0][0])
     return serials
+
+
+def _find_words(line: str) -> list[re.Match[str]]:
+    """Return the words and numbers of a line, without `_IGNORED_WORDS`."""
+    return [word for word in _WORD.finditer(line) if word[0] not in _IGNORED_WORDS]
+
+
+class _WordRole(NamedTuple):
+    """What a word means at its place in a line of a revocation list.
+
+    Attributes:
+        number: the word's digits, without "0x", colons and spaces; "" if the word is no number.
+        is_comment: whether the word is a long number that follows a node's name without a
+            separator. The number adds nothing, since the name revokes all the node's certificates.
+        is_serial: whether the word is a serial number, unless `is_comment` is set.
+        is_entry: whether the word is a node's name, or a number that is too long for a date.
+        follows_entry: whether the line has an earlier entry, and the text between that entry and
+            the word is not just a separator.
+        may_be_mistyped: whether the word is no node's name, but stands where a name is expected.
+    """
+
+    number: str
+    is_comment: bool
+    is_serial: bool
+    is_entry: bool
+    follows_entry: bool
+    may_be_mistyped: bool
+
+
+def _classify_word(
+    line: str,
+    word: re.Match[str],
+    before: re.Match[str] | None,
+    last_entry: re.Match[str] | None,
+    known: set[str],
+    digits: int,
+) -> _WordRole:
+    """Return what a word means in a line of a revocation list.
+
+    Args:
+        line: the line, without its comment.
+        word: the word to classify.
+        before: the previous word of the line; None for the first word.
+        last_entry: the last name or long number before the word; None if the line has none.
+        known: the normalized names of the federation's nodes.
+        digits: the minimum number of digits of a serial number.
+    """
+    begins_item = before is None or _is_separated(line, before, word)
+    follows_entry = last_entry is not None and not _is_separated(line, last_entry, word)
+    last_entry_is_name = last_entry is not None and not last_entry["number"]
+    number = re.sub("^0x|[: ]", "", word["number"] or "")
+    is_long = len(number) >= max(digits, _MIN_DIGITS_AMONG_WORDS)
+    is_name = bool(_split_words(word[0]) & known)
+    return _WordRole(
+        number,
+        is_comment=is_long and follows_entry and last_entry_is_name,
+        is_serial=is_long or (len(number) >= digits and begins_item and not follows_entry),
+        is_entry=is_name or is_long,
+        follows_entry=follows_entry,
+        may_be_mistyped=not is_name and (begins_item or last_entry is None),
+    )
 
 
 def _is_separated(line: str, first: re.Match[str], second: re.Match[str]) -> bool:
