@@ -50,26 +50,18 @@ def advise_on_batch_sizes(
         summary: the run's summary.
         examples: the devices' numbers of samples, where they are known; no batch is larger.
     """
-    if config.is_noisy or list_boards(config.tree) or not _waits_for_all_devices(config):
+    if not _may_change_batch_sizes(config):
         return None
+    examples = examples or {}
     present = {name: config.algorithm.batch_size_of(name) for name in config.tree.devices}
-    present = _limit_sizes(present, examples or {})
+    present = _limit_sizes(present, examples)
     algorithm = config.algorithm.model_copy(update={"batch_size": present})
     config = config.model_copy(update={"algorithm": algorithm})
-    if config.is_simulated:
-        processes = _list_simulated_work(config, local_steps, summary)
-    elif recent is not None and summary.rounds >= MIN_MEASURED_ROUNDS:
-        processes = _list_measured_work(config, recent)
-    else:
-        return None
+    processes = _list_work(config, local_steps, recent, summary)
     if len(processes) < 2:
         return None
     sizes = balance_batch_sizes(processes)
-    expected_s = max(
-        work.compute_s * work.estimate_time_factor(sizes) + work.other_s for work in processes
-    )
-    if recent is not None and all(map(is_loopback_address, config.addresses().values())):
-        expected_s = max(expected_s, _estimate_cpu_s(processes, sizes, recent))
+    expected_s = _estimate_round_s(config, processes, sizes, recent)
     slowest = max(processes, key=lambda work: work.compute_s + work.other_s)
     saved_s = (slowest.compute_s + slowest.other_s - expected_s) * summary.rounds
     faster_s = [work.step_s for work in processes if work.estimate_time_factor(sizes) > 1]
@@ -78,20 +70,61 @@ def advise_on_batch_sizes(
     usual_s = median_low(faster_s)
     if slowest.step_s < MIN_TIME_RATIO * usual_s:  # it is late for its link, or has more steps
         return None
-    awaited = [
-        work
-        for work in sorted(processes, key=lambda work: -work.step_s)
-        if work.estimate_time_factor(sizes) < 1 and work.step_s >= MIN_TIME_RATIO * usual_s
-    ]
+    awaited = _list_awaited_work(processes, sizes, usual_s)
     advice = {
         "awaited": [name for work in awaited for name in work.batch_sizes],
         "time_ratio": round(awaited[0].step_s / usual_s, 1),
         "saved_share": round(min(saved_s / summary.wall_s, 1.0), 2),
-        "batch_size": _name_exceptions(present | _limit_sizes(sizes, examples or {})),
+        "batch_size": _name_exceptions(present | _limit_sizes(sizes, examples)),
     }
     if config.is_simulated and not config.has_sample_speeds:
         advice["speeds"] = _name_exceptions({name: _split_speed(config, name) for name in present})
     return advice
+
+
+def _may_change_batch_sizes(config: Config) -> bool:
+    """Return whether a run has no privacy noise and no boards, and waits for all its devices."""
+    return not config.is_noisy and not list_boards(config.tree) and _waits_for_all_devices(config)
+
+
+def _list_work(
+    config: Config, local_steps: int, recent: RecentWork | None, summary: Summary
+) -> list[ProcessWork]:
+    """Return the simulated or measured work of each process of devices; [] if it is unknown."""
+    if config.is_simulated:
+        return _list_simulated_work(config, local_steps, summary)
+    if recent is not None and summary.rounds >= MIN_MEASURED_ROUNDS:
+        return _list_measured_work(config, recent)
+    return []
+
+
+def _estimate_round_s(
+    config: Config,
+    processes: Sequence[ProcessWork],
+    sizes: Mapping[str, int],
+    recent: RecentWork | None,
+) -> float:
+    """Return the seconds that a round would take with the batch sizes `sizes`."""
+    expected_s = max(
+        work.compute_s * work.estimate_time_factor(sizes) + work.other_s for work in processes
+    )
+    if recent is not None and all(map(is_loopback_address, config.addresses().values())):
+        expected_s = max(expected_s, _estimate_cpu_s(processes, sizes, recent))
+    return expected_s
+
+
+def _list_awaited_work(
+    processes: Sequence[ProcessWork], sizes: Mapping[str, int], usual_s: float
+) -> list[ProcessWork]:
+    """Return the slow processes that the batch sizes `sizes` speed up, the slowest first.
+
+    A process is slow if its step takes at least `MIN_TIME_RATIO` times `usual_s` seconds.
+    """
+    return [
+        work
+        for work in sorted(processes, key=lambda work: -work.step_s)
+        if work.estimate_time_factor(sizes) < 1 and work.step_s >= MIN_TIME_RATIO * usual_s
+    ]
 
 
 def _limit_sizes(sizes: Mapping[str, int], examples: Mapping[str, int]) -> dict[str, int]:
