@@ -210,21 +210,10 @@ class CloudInitialState:
         faults = FaultCounts(lost=int((out / RunFiles.LOST_METRICS).exists()))
         stores_facts = enrol is not None or bool(data.shared_classes)
         stored = load_global_facts(enrolment_store.join_run(run)) if stores_facts else None
-        if stored is not None:
-            data = adopt_classes(data, stored.to_bytes(with_numbering=True), CLOUD)
-        elif not resumed_run:
-            data = keep_start_classes(config, data)
-        facts = require_facts(data) if enrol is None else stored or enrol(data)
-        if resumed:
-            resumed.check_facts(facts)
-            if config.data.is_own:
-                resumed.check_own_data(CLOUD, data, facts)
-        # A resumed run has its base in the checkpoints. With `repeat`, it must still find out
-        # whether it can be compared with the last model.
-        needs_former = config.repeat and config.start_from and config.start_from.exists()
+        data, facts = _collect_facts(config, data, enrol, stored, resumed)
         open_descent = partial(open_run_descent, config, out, is_resumed=bool(resumed_run))
-        if resumed_run and not needs_former:
-            config = config.model_copy(update={"start_from": None})
+        if resumed_run:
+            config = _drop_unneeded_start(config)
         start = prepare_initial_model(config, data, facts, enrol is not None and stored is None)
         model = start.model
         facts = start.facts
@@ -241,9 +230,8 @@ class CloudInitialState:
         former = FormerModel.from_initial_model(config, data, start)
         checkpoints = store.join_run(run)
         checkpoints.model = {**outline_data(facts), **outline_network(model)}
-        if resumed and not is_launched():  # a launcher has recorded the code
-            for warning in record_resumed_code(config, out):
-                log.warning("%s", warning)
+        if resumed:
+            _record_and_log_code(config, out)
         initial = cls(start.task, model, plan, test, checkpoints, run, faults, common, former)
         initial = initial.with_descent(open_descent(is_start_unfit=start.is_start_unfit))
         if config.data.is_own:
@@ -256,6 +244,50 @@ class CloudInitialState:
             record.save()
         found.warnings += [record.warning for record in trained_samples if record.warning]
         return replace(initial, warnings=tuple(found.warnings), class_skew=found.class_skew)
+
+
+def _collect_facts(
+    config: Config,
+    data: NodeData,
+    enrol: EnrolFunction | None,
+    stored: Facts | None,
+    resumed: StoredRun | None,
+) -> tuple[NodeData, Facts]:
+    """Return the cloud's data with the run's classes, and the summary of all nodes' data.
+
+    The nodes enrol only if there is a function `enrol`, and the run has no `stored` summary.
+
+    Raises:
+        CheckpointMismatchError: if the data do not fit the `resumed` run.
+    """
+    if stored is not None:
+        data = adopt_classes(data, stored.to_bytes(with_numbering=True), CLOUD)
+    elif not (resumed and resumed.run_id):
+        data = keep_start_classes(config, data)
+    facts = require_facts(data) if enrol is None else stored or enrol(data)
+    if resumed:
+        resumed.check_facts(facts)
+        if config.data.is_own:
+            resumed.check_own_data(CLOUD, data, facts)
+    return data, facts
+
+
+def _drop_unneeded_start(config: Config) -> Config:
+    """Return the configuration of a resumed run, without `start_from` unless the run needs it.
+
+    A resumed run has its base in the checkpoints. With `repeat`, the run must still find out
+    whether its model can be compared with the last run's model.
+    """
+    if config.repeat and config.start_from and config.start_from.exists():
+        return config
+    return config.model_copy(update={"start_from": None})
+
+
+def _record_and_log_code(config: Config, out: Path) -> None:
+    """Record the code with which a run resumes, and log a warning if the code has changed."""
+    if not is_launched():  # a launcher has recorded the code
+        for warning in record_resumed_code(config, out):
+            log.warning("%s", warning)
 
 
 def _inspect_shared_data(config: Config, data: NodeData, facts: Facts) -> DataFindings:
