@@ -301,14 +301,7 @@ class RunWriter:
         self._model_checks.check_evaluated_model(rounds, is_final=True)
         sent = traffic.count_by_link("payload")
         coverage = Coverage.from_record(last)
-        best: dict[str, Any] | None = None
-        if selection.best is not None and config.evaluate.compares:
-            metric = config.evaluate.metric
-            # A user's metric named `round` would overwrite the round in the summary.
-            key = get_column_name(metric) if metric == "round" else metric
-            best = dict(zip(("round", key), selection.best, strict=True))
-            if selection.best_coverage and not is_same_group(selection.best_coverage, coverage):
-                best[COVERAGE_KEY] = selection.best_coverage.to_counts()
+        best = self._summarize_best_evaluation(selection, coverage)
         tree = self._tree
         missed = drop_unused_names(tree, state.missed_rounds, rounds)
         summary = Summary(
@@ -341,35 +334,69 @@ class RunWriter:
             unchanged=unchanged or None,
             worse_than_former=worse,
             simulated=config.is_simulated or None,
-            node_costs=self._read_energy() or None if self._read_energy else None,
+            node_costs=self._summarize_simulated_energy(),
             evaluated_on=coverage.to_counts() if coverage else None,
             split=coverage.split if coverage else None,
         )
+        summary = self._add_advice(summary, wall, evaluation_wait_s)
+        if worse is not None:
+            log.warning("%s", describe_worse_model(worse))
+        else:
+            summary = replace(summary, adaptation=adapt(summary.devices))
+        # Only now, because adapting takes requests, too.
+        summary = self._add_network_bytes(summary, state, traffic)
+        summary = add_result_warnings(self._out, summary, self._warnings.lines)
+        write_summary(self._out, summary.to_json())
+        self._view.handle(RunFinished(summary))
+
+    def _summarize_best_evaluation(
+        self, selection: ModelSelection, last_coverage: Coverage | None
+    ) -> dict[str, Any] | None:
+        """Return the round and the metric of the best model; None if no models were compared."""
+        if selection.best is None or not self._config.evaluate.compares:
+            return None
+        metric = self._config.evaluate.metric
+        # A user's metric named `round` would overwrite the round in the summary.
+        key = get_column_name(metric) if metric == "round" else metric
+        best: dict[str, Any] = dict(zip(("round", key), selection.best, strict=True))
+        if selection.best_coverage and not is_same_group(selection.best_coverage, last_coverage):
+            best[COVERAGE_KEY] = selection.best_coverage.to_counts()
+        return best
+
+    def _summarize_simulated_energy(self) -> Mapping[str, Any] | None:
+        """Return the energy of a simulated run; None if no energy is simulated."""
+        if self._read_energy is None:
+            return None
+        return self._read_energy() or None
+
+    def _add_advice(self, summary: Summary, wall_s: float, evaluation_wait_s: float) -> Summary:
+        """Return the summary with the advice on threads, on batch sizes and on a missing metric."""
+        config = self._config
         if count_useful_threads(config, self._model.module, self._facts) > 1:
-            advice = describe_idle_cores(config, self._out, wall, evaluation_wait_s)
+            advice = describe_idle_cores(config, self._out, wall_s, evaluation_wait_s)
             summary = replace(summary, idle_cores=advice)
         batch_advice = advise_on_batch_sizes(
             config, self._local_steps, self._recent_work, summary, self._device_examples
         )
         summary = replace(summary, batch_advice=batch_advice)
-        if config.privacy is not None and not final.metrics:
+        if config.privacy is not None and not summary.figures:
             summary = replace(summary, no_metric=explain_missing_metric(config))
-        if worse is not None:
-            log.warning("%s", describe_worse_model(worse))
-        else:
-            summary = replace(summary, adaptation=adapt(summary.devices))
-        if self._network is not None:  # only now, because adapting takes requests, too
-            summary = replace(
-                summary,
-                network_bytes=self._count_network_bytes(traffic),
-                network_estimated=self._network.is_estimate or None,
-                connected_devices=count_connected_devices(
-                    tree.devices, self._find_joined_nodes(), state.missed_rounds, rounds
-                ),
-            )
-        summary = add_result_warnings(self._out, summary, self._warnings.lines)
-        write_summary(self._out, summary.to_json())
-        self._view.handle(RunFinished(summary))
+        return summary
+
+    def _add_network_bytes(
+        self, summary: Summary, state: ParentState, traffic: TierTraffic
+    ) -> Summary:
+        """Return the summary with the run's IP bytes so far, if these bytes are known."""
+        if self._network is None:
+            return summary
+        return replace(
+            summary,
+            network_bytes=self._count_network_bytes(traffic),
+            network_estimated=self._network.is_estimate or None,
+            connected_devices=count_connected_devices(
+                self._tree.devices, self._find_joined_nodes(), state.missed_rounds, summary.rounds
+            ),
+        )
 
     def _find_joined_nodes(self) -> set[str]:
         if self._run_state is None or self._config.runtime == "memory":  # it has no connections
