@@ -75,21 +75,6 @@ def build_current_values(state: RunState) -> dict[str, Any]:
     nodes = NodeSerializer(state, costs, waits)
     forecast = state.forecast
     edges = nodes.serialize_edges()
-    paces = [edge["steps_per_s"] for edge in edges if edge["steps_per_s"] is not None]
-    if state.summary:
-        paces = [state.summary.steps_per_s] if state.summary.steps_per_s else []
-    sent = state.summary.bytes if state.summary else _get_last_metrics_line(state).get("bytes", {})
-    is_app = state.config.app is not None
-    record = state.summary.to_json() if state.summary else _get_last_metrics_line(state)
-    baseline = choose_payload_baseline(record, is_app=is_app)
-    network = (
-        state.summary.network_bytes
-        if state.summary
-        else get_network_bytes(_get_last_metrics_line(state))
-    )
-    full = baseline.bytes
-    if not (full or is_app) and forecast and sent:
-        full = forecast.estimate_float32_bytes(sent)
     return {
         "phase": phase,
         "waits": waits,
@@ -101,20 +86,50 @@ def build_current_values(state: RunState) -> dict[str, Any]:
         "share": 1.0 if phase == "done" else state.progress_fraction,
         "seconds": state.run_seconds,
         "left": state.remaining_s if phase == "training" and not waits else None,
-        "steps_per_s": min(paces) if paces else None,
+        "steps_per_s": _find_steps_per_s(state, edges),
         "regions": nodes.serialize_regions(),
         "edges": edges,
         "awaited": [] if phase in FINAL_PHASES else state.awaited,
-        "network_bytes": dict(network or {}),
-        "bytes": dict(sent),
-        "baseline": baseline.description if full else "",
-        "baseline_bytes": {link: full.get(link, 0) for link in sent},
+        **_summarize_traffic(state),
         "pace_unit": _choose_pace_unit(state),
         "bytes_round": None if state.summary else _get_last_metrics_line(state).get("round"),
         "recent_payload": state.recent_payload,
         "energy": format_run_energy(state.costs.summarize_energy(state.seconds)),
         "votes": format_vote_lines(state.votes, forecast.d if forecast else 0),
         "costs": _list_node_costs(state, costs),
+    }
+
+
+def _find_steps_per_s(state: RunState, edges: Iterable[Mapping[str, Any]]) -> float | None:
+    """Return the mean speed of a finished run, or else the slowest edge's; None if unknown."""
+    if state.summary:
+        return state.summary.steps_per_s or None
+    paces: list[float] = [edge["steps_per_s"] for edge in edges if edge["steps_per_s"] is not None]
+    return min(paces, default=None)
+
+
+def _summarize_traffic(state: RunState) -> dict[str, Any]:
+    """Return the IP bytes and the payload so far by link, and the payload to compare them with."""
+    record: Mapping[str, Any]
+    network: Mapping[str, int] | None
+    if state.summary:
+        record = state.summary.to_json()
+        sent = state.summary.bytes
+        network = state.summary.network_bytes
+    else:
+        record = _get_last_metrics_line(state)
+        sent = record.get("bytes", {})
+        network = get_network_bytes(record)
+    is_app = state.config.app is not None
+    baseline = choose_payload_baseline(record, is_app=is_app)
+    full = baseline.bytes
+    if not (full or is_app) and state.forecast and sent:
+        full = state.forecast.estimate_float32_bytes(sent)
+    return {
+        "network_bytes": dict(network or {}),
+        "bytes": dict(sent),
+        "baseline": baseline.description if full else "",
+        "baseline_bytes": {link: full.get(link, 0) for link in sent},
     }
 
 
