@@ -89,29 +89,56 @@ def describe_stragglers(
     if config is not None:
         yield from _describe_shared_process(devices, config.hosts)
     for device in [node for node in stragglers if node.is_device] or devices[:1]:
-        others = [other for other in devices if other is not device]
-        stands_out = device in stragglers
-        usual = others if stands_out else []
-        conditions = _list_own_conditions(device, usual, costs)
-        cause = _find_cause(device, usual, conditions)
-        if device is not devices[0]:
-            text = f"{device.name} is slow too"
-        elif stands_out:
-            text = f"The slowest device is {device.name}"
-        else:
-            text = f"No device stands out. The slowest device is {device.name}"
-        if cause and stands_out:
-            text += f", because of its {'link' if cause == 'link' else 'computing'}"
-        text += f": {_describe_times(device)}{_describe_others(device, others)}."
-        if device is devices[0] and stands_out and len(rounds) > 1:
-            slowest = [node.name for one in rounds for node in one.list_devices()[:1]]
-            count = slowest.count(device.name)
-            text += f" It is the slowest in {count:,} of {format_count(len(rounds), 'round')}."
-        if not cause:
-            text += " It does not report how much of that time it computes."
-        elif stands_out or not stragglers:
-            text += _describe_remedy(cause, conditions, config, stands_out and device is devices[0])
-        yield text
+        yield _describe_slow_device(device, devices, stragglers, rounds, config, costs)
+
+
+def _describe_slow_device(
+    device: NodeTimes,
+    devices: Sequence[NodeTimes],
+    stragglers: Sequence[NodeTimes],
+    rounds: Sequence[RoundTimes],
+    config: Config | None,
+    costs: Mapping[str, NodeCostMetrics],
+) -> str:
+    """Return a paragraph on a device's times, the cause of its slowness, and what would help.
+
+    `devices` has all devices of the round, the slowest first. `stragglers` is the result of
+    `find_stragglers`. For the other arguments, see `describe_stragglers`.
+    """
+    others = [peer for peer in devices if peer is not device]
+    is_slowest = device is devices[0]
+    stands_out = device in stragglers
+    usual = others if stands_out else []
+    conditions = _list_own_conditions(device, usual, costs)
+    cause = _find_cause(device, usual, conditions)
+    text = _introduce_device(device.name, cause, is_slowest, stands_out)
+    text += f": {_describe_times(device)}{_describe_others(device, others)}."
+    if is_slowest and stands_out and len(rounds) > 1:
+        count = _count_slowest_rounds(device.name, rounds)
+        text += f" It is the slowest in {count:,} of {format_count(len(rounds), 'round')}."
+    if not cause:
+        text += " It does not report how much of that time it computes."
+    elif stands_out or not stragglers:
+        text += _describe_remedy(cause, conditions, config, stands_out and is_slowest)
+    return text
+
+
+def _introduce_device(name: str, cause: str, is_slowest: bool, stands_out: bool) -> str:
+    """Return the first words of the paragraph on a slow device, up to the colon."""
+    if not is_slowest:
+        text = f"{name} is slow too"
+    elif stands_out:
+        text = f"The slowest device is {name}"
+    else:
+        text = f"No device stands out. The slowest device is {name}"
+    if cause and stands_out:
+        text += f", because of its {'link' if cause == 'link' else 'computing'}"
+    return text
+
+
+def _count_slowest_rounds(name: str, rounds: Sequence[RoundTimes]) -> int:
+    """Return the number of rounds in which the named device was the slowest device."""
+    return [device.name for times in rounds for device in times.list_devices()[:1]].count(name)
 
 
 def _describe_shared_process(
