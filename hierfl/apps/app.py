@@ -248,16 +248,17 @@ def check_dependencies_installed(file: str, dependencies: Sequence[str]) -> tupl
 
 
 def _has_module(package: str) -> bool:
-    """Return whether a package's module comes from elsewhere, as from `tensorflow-cpu`."""
+    """Return whether a package's module exists, as `tensorflow` does with `tensorflow-cpu`."""
     spec = find_spec(package.lower().replace("-", "_").replace(".", "_"))
     return spec is not None and spec.origin is not None  # a folder of data has no origin
 
 
 def fingerprint_app(config: Config, app: FlowerApp) -> EnvironmentFingerprint:
-    """Return what the nodes of an app compare, by the rules for a user's own modules.
+    """Return the fingerprint with which the nodes of an app check that they run the same code.
 
-    These are the modules of its components and of the edges' strategy, with what they import from
-    the app's folder. Of pyproject.toml, only the names of the components and the run config count.
+    The rules for a user's own modules apply. The fingerprint covers the modules of the app's
+    components and of the edges' strategy, with what they import from the app's folder. Of
+    pyproject.toml, only the names of the components and the run config count.
     """
     components = [app.server_reference, app.client_reference]
     references = [*components, (config.app and config.app.edge_strategy) or ""]
@@ -271,7 +272,7 @@ def fingerprint_app(config: Config, app: FlowerApp) -> EnvironmentFingerprint:
 def fingerprint_app_code(folder: Path) -> str:
     """Return the SHA-256, in hex, of the names and contents of an app's pyproject.toml and modules.
 
-    Devices of releases up to 0.3.0 send this instead of `fingerprint_app`.
+    Devices of releases up to 0.3.0 send this hash instead of `fingerprint_app`.
 
     Raises:
         ConfigError: if a file cannot be read.
@@ -303,9 +304,8 @@ def iter_app_modules(folder: Path) -> Iterator[Path]:
 def route_flower_log_to_node() -> None:
     """Send Flower's log, which mods and apps also use, to the node's log handlers.
 
-    Flower's own handler is removed. It would duplicate each line, because a node's log file has
-    both
-    standard output and standard error.
+    Flower's own handler is removed. That handler would duplicate each line, because a node's log
+    file has both standard output and standard error.
     """
     logger = logging.getLogger("flwr")
     logger.setLevel(logging.INFO)

@@ -21,7 +21,7 @@ from hierfl.runs.participation import check_absent_nodes
 ATTENDANCE_KEY = "hierfl.attendance"
 """The record with an `AttendanceReport` in a reply, or with an `ExchangeAttendance` in the journal.
 
-It is left out while all nodes take part at their own edges, and no app sees it.
+The record is left out while all nodes take part at their own edges, and no app sees it.
 """
 
 PLACEMENT_KEY = "hierfl.placement"
@@ -112,6 +112,6 @@ class RoundAttendance:
         self.away |= attendance.away
 
     def list_absent(self, names: Collection[str]) -> list[str]:
-        """Return those of `names` that were absent from the round, in their order."""
+        """Return the nodes in `names` that were absent from the round, in the order of `names`."""
         absent = self._missed - self._counted
         return [name for name in names if name in absent]

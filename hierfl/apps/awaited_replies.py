@@ -20,7 +20,7 @@ MIN_SILENCE_S = 3.0
 class AwaitedReplyReporter(PeriodicThread):
     """A context manager that reports, at each change, which children have long owed an answer.
 
-    A child whose ballot waits for those of others owes nothing.
+    A child whose ballot waits for the ballots of other children owes nothing.
 
     Args:
         grid: the link to the children.
@@ -48,7 +48,7 @@ class AwaitedReplyReporter(PeriodicThread):
         self._is_forced = True
 
     def report_if_changed(self) -> None:
-        """Look at the children now, and report if other ones are awaited than before."""
+        """Look at the children now, and report if the set of awaited children has changed."""
         report = self._collect_report()
         if self._is_forced or report != self._last_report:
             self._is_forced = False

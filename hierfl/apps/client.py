@@ -150,13 +150,13 @@ class _AppDevice:
     """What a device keeps when it changes its edge.
 
     Attributes:
-        name: its name.
+        name: the device's name.
         state_folder: see `run_app_device`.
         app: the user's ClientApp.
-        context: its context.
-        connections: those of its process.
-        usage: measures its replies.
-        notice: that of the last message that the device has accepted.
+        context: the `Context` that the ClientApp gets with each message.
+        connections: the connections of the device's process.
+        usage: measures the usage of the device for each reply.
+        notice: the placement notice of the last message that the device has accepted.
         follow: called with the parent whose message the device answers.
         state_keeper: saves `context.state`, once the run is known.
     """
@@ -200,7 +200,8 @@ def run_app_device(
 
     Args:
         config: the topology.
-        name: the name of a device, or those of several, which answer their messages in turn.
+        name: the name of a device, or the names of several devices, which answer their messages in
+            turn.
         own_name: see `hierfl.clients.main.run`.
         state: the folder in which `context.state` is saved; None: it is only in memory.
 

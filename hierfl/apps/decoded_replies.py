@@ -1,8 +1,8 @@
 """Saves compressed exchanges as the ServerApp sees them, so that journals outlive a wire format.
 
 The journal gets the digest of the messages before they are compressed, and the replies after they
-are decoded. While it is replayed, the compression hears from no node. So it begins with whole
-models afterwards, and its state need not be restored.
+are decoded. While the journal is replayed, the compression hears from no node. So the compression
+begins with whole models afterwards, and its state need not be restored.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ class DecodedReplyRecorder:
     """Saves and replays the calls of every `CompressedGrid`, which a ServerApp may create itself.
 
     Args:
-        link: the grid of the cloud's children, below these grids.
-        journal: its journal.
+        link: the grid of the cloud's children, which every `CompressedGrid` sends through.
+        journal: the journal of `link`.
     """
 
     def __init__(self, link: FlowerAppGrid, journal: ReplyJournal) -> None:
@@ -168,7 +168,7 @@ class DecodedReplyRecorder:
 def _wrap_outermost(
     wrapper: GridMethod, method: GridMethod, grid: Grid, *arguments: Any, **options: Any
 ) -> Any:
-    """Call a method through its wrapper, unless it is called within another wrapped method."""
+    """Call a method through its wrapper, except during a call of another wrapped method."""
     if recorded_call.get() is not None:
         return method(*arguments, **options)
     return wrapper(method, grid, *arguments, **options)

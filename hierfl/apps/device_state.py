@@ -1,4 +1,10 @@
-"""Keeps a device's `context.state` on its disk, and undoes the messages that are repeated."""
+"""Keeps a device's `context.state` on its disk, and undoes the messages that are repeated.
+
+After a restart, a parent may send a message again that the device has already answered. The app
+would then change its state twice for one round. So the device saves a version of the state after
+each message that changes the state, with that message's position in the run. Before each message,
+the device goes back to the last version on which the message builds; see `MessageStamp.follows`.
+"""
 
 from __future__ import annotations
 
@@ -38,13 +44,14 @@ MAX_BATCHES_KEPT = 8
 
 @dataclass
 class _StateVersion:
-    """The state after a message that has changed it.
+    """A version of `context.state`, as it was after a message that has changed the state.
 
     Attributes:
         number: how many messages have changed the state; the `round` of its checkpoint.
-        position: that of the message.
+        position: the message's position in the run.
         unsaved: the state, if its checkpoint could not be written.
-        objects: the records that have held it in this process, as long as anything refers to them.
+        objects: the records that have held this version in this process, as long as anything refers
+            to these records.
     """
 
     number: int
@@ -192,13 +199,15 @@ class DeviceStateKeeper:
 
 
 def replace_state(context: Context, records: RecordDict, objects: Mapping[str, Any]) -> None:
-    """Take a state back in place: a client that the app caches may refer to it or its records.
+    """Reset `context.state` to an earlier state, in place.
+
+    A client that the app caches may refer to the state object or to its records.
 
     Args:
         context: the app's context.
         records: a copy of the earlier state.
-        objects: the records that have held it then. The present ones may be other objects, which
-            the app also uses under another name.
+        objects: the records that have held the earlier state. The present records may be other
+            objects, which the app also uses under another name.
     """
     context.state.clear()
     for name, record in records.items():

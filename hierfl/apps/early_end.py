@@ -24,7 +24,7 @@ REPLAYED_FAILURE_HINT = (
 
 
 class ServerAppFailed(RunFailed):
-    """The user's ServerApp has raised an exception, which is the cause of this one."""
+    """The user's ServerApp has raised an exception, which is the `__cause__` of this error."""
 
 
 @contextmanager
@@ -70,7 +70,10 @@ def _drop_failed_replies(
 
 
 def _find_suspect_exchange(grid: FlowerAppGrid) -> int:
-    """Return the number of new replies that may have made the ServerApp fail; 0: there are none."""
+    """Return the journal's number of the exchange that may have made the ServerApp fail.
+
+    Only exchanges that this process has saved count. The result is 0 if no exchange is suspect.
+    """
     interceptor = grid.strategy_interceptor
     assert interceptor is not None
     if grid.last_training_number and interceptor.final_model.is_unusable:

@@ -202,7 +202,7 @@ class AppEdgeProcess(EdgeShell):
         super()._handle_news(news)
         if news is LinkNews.WELCOMED:  # a cloud that has restarted counts from these numbers on
             self._report_traffic()
-            self._grid.votes.forget_warnings()  # it has lost those of an unfinished round
+            self._grid.votes.forget_warnings()  # the cloud has lost an open round's warnings
             self._awaited_reporter.force_next_report()
 
     def _report_fault(self, line: str) -> None:

@@ -24,8 +24,8 @@ ROUNDING_SHARE = 2e-6
 class FinalModel:
     """The last arrays that a strategy has returned, in either of Flower's interfaces.
 
-    Only references to their immutable bytes are held. That copies nothing, and the app may go on to
-    change or empty the record.
+    Only references to the arrays' immutable bytes are held. That copies nothing, and the app may go
+    on to change or empty the record.
     """
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class FinalModel:
         self._has_aggregated = False
 
     def note_round(self, arguments: Iterable[object]) -> None:
-        """Take them from the first call that configures a round, if there was no `start`."""
+        """Take the initial arrays from a call that configures a round, unless they are known."""
         if not self._given:
             self.note_start(arguments)
 
@@ -92,8 +92,8 @@ class FinalModel:
     def list_warnings(self) -> list[str]:
         """Return the warning about a model that is not finite, or that training has not changed.
 
-        An infinity that the initial model has too, as in a mask, is no fault. Neither is a single
-        array that has not changed, since hierfl cannot know whether the app has frozen it.
+        An infinity that the initial model has too, as in a mask, is no fault. A single array that
+        has not changed is no fault either, since hierfl cannot know whether the app has frozen it.
         """
         if counts := self._count_bad_values():
             values = format_count(sum(counts.values()), "value")

@@ -64,7 +64,11 @@ _PARTIAL_FILES = shutil.ignore_patterns("*.part")
 
 RESERVED_BYTES = 16 << 20
 RESERVED_ENTRIES = 2
-"""The journal leaves these bytes free for metrics and logs, and these entries' size for models."""
+"""The disk space that the journal leaves free.
+
+That is `RESERVED_BYTES` for metrics and logs, and the size of `RESERVED_ENTRIES` entries for
+models.
+"""
 
 _LIMIT_ERRORS = (errno.EDQUOT, errno.EFBIG)
 """The errors of a journal that has outgrown a limit, of which the free space shows nothing."""
@@ -106,10 +110,10 @@ class ReplyJournal:
         earlier_release: the release that began the journal, if that saved compressed exchanges as
             they travelled; None: they are saved by `DecodedReplyRecorder`.
         has_unmeasured_steps: whether release 0.6.0 or an earlier one has saved compressed replies.
-        has_plain_bytes: the same for 0.7.0 or earlier.
+        has_plain_bytes: whether release 0.7.0 or an earlier one has saved compressed replies.
         unused_folder: the subfolder to which this process has moved files; None: it has moved none.
         recalled: the number of exchanges whose replies `recall_replies` has returned.
-        on_recall: called with the note of each such exchange; see `save_replies`.
+        on_recall: called with the note of each recalled exchange; see `save_replies`.
         has_diverged: whether the ServerApp has sent other messages than a saved exchange has.
         skipped: the number of exchanges that `skip_unfinished_stages` has set aside.
         warn: receives lines for the user, in another thread.
@@ -220,7 +224,7 @@ class ReplyJournal:
     def skip_unfinished_stages(self, messages: Sequence[Message]) -> None:
         """If messages begin a round of SecAgg+ that is only partly saved, set that part aside.
 
-        Its later stages need keys that the nodes have only in memory.
+        The round's later stages need keys that the nodes have only in memory.
         """
         if not any(
             message.has_content() and begins_secure_aggregation(message) for message in messages[:1]
@@ -285,7 +289,8 @@ class ReplyJournal:
     def rewind(self, number: int) -> None:
         """After `close`, delete the exchanges from a number on, so that a resume repeats them.
 
-        They are not set aside, since a service that fails again and again would fill its disk.
+        The exchanges are not set aside, since a service that fails again and again would fill its
+        disk.
 
         Raises:
             RunFailed: if a file cannot be deleted.
@@ -302,7 +307,7 @@ class ReplyJournal:
         Call this before rounds are repeated: the replies are all that hierfl has of an app's model.
 
         Returns:
-            That folder; None if the journal is in no run folder.
+            The folder with the copies; None if the journal is in no run folder.
         """
         if not self._folder.match(RunFiles.APP_JOURNAL):
             return None
@@ -425,7 +430,7 @@ class ReplyJournal:
         return self._prefetched
 
     def _read_entries_by_node(self, messages: Sequence[Message]) -> list[_JournalEntry]:
-        """Return the next exchanges if each has one of the messages; otherwise none.
+        """Return the next exchanges if they hold these messages, one each; otherwise [].
 
         Up to 0.4.0, Flower's older ServerApps sent each message by itself, in any order.
         """
@@ -506,7 +511,7 @@ def _get_or_create_identifier(file: Path) -> str:
     """Return 32 random hex digits from a file; if it is missing or damaged, write a new one.
 
     Raises:
-        OSError: if it cannot be read or written.
+        OSError: if the file cannot be read or written.
     """
     found = file.read_bytes() if file.exists() else b""
     if re.fullmatch(rb"[0-9a-f]{32}", found) is None:

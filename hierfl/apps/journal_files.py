@@ -4,7 +4,7 @@ An entry is a note and a sequence of parts, such as the data of an array. Its fi
 the format's number, the parts that no earlier file has, a table with the `_PartLocation` of the
 note and of all parts, the table's length and its SHA-256. Numbers have 8 bytes, little endian.
 
-Up to 0.9.0, a file had no note, and was the SHA-256 of all parts followed by these.
+Up to 0.9.0, a file had no note, and was the SHA-256 of all parts followed by the parts.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class _PartLocation(NamedTuple):
 
 
 class StoredEntry(NamedTuple):
-    """An entry's note, its joined parts, and where these were found."""
+    """An entry's note, its joined parts, and the locations of the note and the parts."""
 
     note: bytes
     data: memoryview
@@ -80,7 +80,7 @@ class JournalFiles:
         durable: bool,
         may_take: Callable[[int], bool] = lambda size: True,
     ) -> bool:
-        """Write an entry; with `durable`, it and all earlier ones survive a power cut.
+        """Write an entry; with `durable`, this entry and all earlier entries survive a power cut.
 
         Returns:
             False if nothing was written, because `may_take` has refused the entry's bytes.

@@ -1,7 +1,8 @@
 """Applies a parent's membership to the exchanges of a Flower app.
 
-An exchange is one batch of messages with its replies. It has the place that a round has in other
-runs: its children are chosen before it, and with `failover` the devices are placed for it.
+An exchange is one batch of messages with its replies. For the membership, an exchange is what a
+round is in other runs. Before each exchange, the parent chooses the children that take part, and
+with `failover` it assigns the devices to edges.
 """
 
 from __future__ import annotations
@@ -91,14 +92,14 @@ class ExchangeMembers:
         return len(self._roster.names) - len(self._roster.banned)
 
     def prepare_exchange(self, recipients: Collection[str]) -> None:
-        """Choose the children, if the sender of messages to `recipients` has not asked for them."""
+        """Choose the children before messages to `recipients`, unless the sender has done so."""
 
     def wait_before_retry(self, error: TooFewMembers) -> list[str]:
         """Return the children after an exchange that has lost too many; see `choose_children`."""
         return self.choose_children()
 
     def list_nodes(self, children: Collection[str]) -> list[str]:
-        """Return some children, and all nodes below them."""
+        """Return the names of the given children, and of all nodes below these children."""
         return [name for child in children for name in (child, *self._names_below[child])]
 
     def list_devices(self, child: str) -> list[str]:
@@ -175,7 +176,7 @@ class _FailoverMembers(ExchangeMembers):
 
 
 class PlacedDevices(_FailoverMembers):
-    """With `failover`, the devices that its parent has placed at an edge."""
+    """With `failover`, the members of an edge: the devices that the edge's parent places there."""
 
     def __init__(self, grid: BaseGrid, tree: Tree, parent: str) -> None:
         super().__init__(grid, tree, parent)
@@ -273,8 +274,8 @@ class PlacingMembers(_FailoverMembers):
         return self._state.placement.list_devices(edge, self._tree.clusters[edge])
 
     def prepare_exchange(self, recipients: Collection[str]) -> None:
-        # Messages to some children may complete the last exchange, as those of `OneBit` do. A
-        # device that moved between the two would count twice.
+        # Messages to some children may complete the last exchange, as when `OneBit` repeats a
+        # message. A device that moved between the two exchanges would count twice.
         is_new = self.notice is None or {*self.list_children()} <= {*recipients}
         if is_new and not self._is_placed:
             self.choose_children()

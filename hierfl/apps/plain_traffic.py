@@ -62,7 +62,8 @@ class PlainTraffic:
 
         Args:
             tree: the federation's nodes.
-            rounds: how often the children train in a round of the ServerApp; as it is, once.
+            rounds: how often the children train in a round of the ServerApp; the app without hierfl
+                would train once.
         """
         counts = Counter(TierTraffic.from_ledger(self._others, tree).count_by_link("payload"))
         training = TierTraffic.from_ledger(self._training, tree).count_by_link("payload")
@@ -80,8 +81,8 @@ def _count_message_arrays(message: Message) -> int:
 def _count_bundle_arrays(messages: Sequence[Message], *, has_one_model: bool) -> int:
     """Return the bytes of the distinct arrays in some messages.
 
-    One model is compressed in several ways if the devices hold different versions of it. With
-    `has_one_model`, these count once.
+    One model is compressed in several ways if the devices hold different versions of the model.
+    With `has_one_model`, the compressed forms of an array count once.
     """
     sizes: dict[Hashable, int] = {}
     contents = {

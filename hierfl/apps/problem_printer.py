@@ -69,7 +69,7 @@ class NodeProblemPrinter(View):
 
     def _report_vote_warning(self, parent: str, line: str) -> None:
         place = "" if parent == CLOUD else parent
-        # The cloud has logged those of its own votes already.
+        # The cloud has logged the warnings about its own votes already.
         is_shown = parent == CLOUD and is_stderr_same_as_stdout()
         if not is_passing_note(line):
             # All edges find the same faults, which the list keeps once. If the run is stopped

@@ -85,7 +85,7 @@ class ReportingClientApp(ClientApp):
         self._exchanges.append((attendance, {*answered}))
 
     def _drop_replies(self, children: list[str]) -> None:
-        """Make children absent from the latest exchanges, since their replies cannot be used."""
+        """Make children absent from the latest exchanges, since their replies were dropped."""
         dropped = self._grid.exchange_members.list_nodes(children)
         for index in range(self._judged_count, len(self._exchanges)):
             attendance, answered = self._exchanges[index]

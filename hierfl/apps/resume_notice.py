@@ -19,7 +19,7 @@ REPLAY_NOTE = (
 class ResumeNotice:
     """Says how far a restarted ServerApp could be replayed from saved replies.
 
-    That is known only when the ServerApp needs its first new reply, or ends.
+    How far the replay gets is known only when the ServerApp needs its first new reply, or ends.
 
     Args:
         journal: the saved replies, of which none has been recalled yet.

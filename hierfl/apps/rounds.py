@@ -1,8 +1,8 @@
 """Infers the rounds of a Flower app from its ServerApp's messages, for metrics and events.
 
 hierfl does not know what a ServerApp does; it sees only the messages to the nodes and the replies.
-A round begins with a `train` message whose round number differs from that of the previous
-message, or that follows an evaluation.
+A round begins with a `train` message whose round number differs from the round number of the
+previous message, or that follows an evaluation.
 """
 
 from __future__ import annotations
@@ -130,7 +130,8 @@ class AppRoundTracker(View):
         collect_node_costs: returns the CPU, memory and energy for the line of a round.
         nodes: writes nodes.csv; None: the run has no such file.
         count_own_faults: returns the faults on the cloud's links.
-        plain_traffic: counts those links for the app as it is; None: that is unknown.
+        plain_traffic: counts what the cloud's links would carry without compression and votes;
+            None: that traffic is unknown.
 
     Attributes:
         last_metrics: the last round's metrics; None before the first one.
@@ -139,7 +140,7 @@ class AppRoundTracker(View):
         current_failures: node -> reason, for the nodes whose last reply was an error.
         failures: node -> last reason, for all nodes that have failed at least once.
         missed_rounds: node -> the number of finished rounds from which it was absent.
-        network: as the argument.
+        network: counts the IP bytes; None: they are unknown.
         collect_own_votes: makes the cloud report the votes of its own children, as edges do.
     """
 
@@ -240,7 +241,7 @@ class AppRoundTracker(View):
                 self._counters_by_node[node] = links
 
     def add_votes(self, parent: str, counts: VoteCounts) -> None:
-        """Count votes that are in no node's totals, such as those of the cloud's own children."""
+        """Count votes that are in no node's totals, such as the votes of the cloud's children."""
         # By parent, since the cloud's own counts come from another thread.
         self._votes_by_parent[parent] = self._votes_by_parent.get(parent, VoteCounts()) + counts
 
@@ -442,7 +443,7 @@ class AppRoundTracker(View):
         return self.count_totals()["float32"]
 
     def _count_plain_bytes(self, links: Iterable[str]) -> dict[str, int] | None:
-        """Return the payload by link of the app as it is; None if a part of it is unknown."""
+        """Return the payload by link without compression and votes; None if a part is unknown."""
         has_older_edges = bool({*self._counters_by_node} - {*self._reported.latest})
         if self._plain_traffic is None or has_older_edges or self._totals.lacks_plain_bytes:
             return None
@@ -457,7 +458,7 @@ class AppRoundTracker(View):
     def count_totals(self) -> CountsByKind:
         """Return the whole run's `LinkCounters.count_by_kind`, `cloud_frames` and `votes`.
 
-        It also has `network_bytes` and `plain_bytes`, if they are known.
+        The result also has `network_bytes` and `plain_bytes`, if they are known.
         """
         restarts = bool(self._totals.earlier) + self._reported.unseen_restarts
         own = LinkCounters(

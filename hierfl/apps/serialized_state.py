@@ -28,7 +28,11 @@ def _stays_in_memory(name: str) -> bool:
 
 
 def _tag_numpy_scalars(value: object) -> object:
-    """Keep a scalar's dtype, on which that of its product with an array depends."""
+    """Return a record's value with each NumPy scalar replaced by its dtype and its number.
+
+    The scalar's dtype must be kept, since it affects the dtype of the scalar's product with an
+    array.
+    """
     if isinstance(value, list):
         return [*map(_tag_numpy_scalars, value)]
     if isinstance(value, np.number | np.bool_):
@@ -38,7 +42,7 @@ def _tag_numpy_scalars(value: object) -> object:
 
 @dataclass(frozen=True)
 class SerializedState:
-    """The lasting records of a `context.state`; by default, none.
+    """The records of a `context.state` that are saved to disk; by default, no records.
 
     Attributes:
         index: the records as JSON. Flower's protobuf has no integers beyond 64 bits, such as the
@@ -72,7 +76,7 @@ class SerializedState:
         return cls(index, tuple(payloads))
 
     def to_records(self, present: RecordDict) -> RecordDict:
-        """Return these records, together with those of a present state that are never saved."""
+        """Return the saved records, together with the records of `present` that are never saved."""
 
         def decode_value(value: dict[str, Any]) -> object:
             if "payload" in value:

@@ -252,7 +252,7 @@ def _adopt_compressors(
         exempt_arrays(compressor, config.app.exact_arrays if config.app else None)
         if isinstance(compressor, ServerEnd):
             compressor.warn = warnings.add
-        # One that has compressed holds models, and an app may start any number of trainings.
+        # A used compressor holds models, and an app may start any number of trainings.
         compressors[:] = [
             *(earlier for earlier in compressors if not earlier.has_compressed),
             compressor,
@@ -308,7 +308,7 @@ def _await_nodes(config: Config, grid: FlowerAppGrid, edge_grid: ServerAppGrid |
 def _track_rounds(
     config: Config, grid: FlowerAppGrid, state: RunState, out: Path, nodes: NodeRecorder | None
 ) -> AppRoundTracker:
-    """Return what writes the metrics of the grid's rounds into the run folder `out`."""
+    """Return the tracker that writes the metrics of the grid's rounds into the run folder `out`."""
     rounds = AppRoundTracker(
         out,
         state.config.steps_after(1),
@@ -350,7 +350,7 @@ def _make_interceptor(
     edge_grid: ServerAppGrid | None,
     warnings: ResultWarnings,
 ) -> StrategyInterceptor:
-    """Return what adapts the ServerApp's strategies to the topology."""
+    """Return the interceptor that adapts the ServerApp's strategies to the topology."""
     tree = config.tree
     members = grid.exchange_members
     interceptor = StrategyInterceptor(

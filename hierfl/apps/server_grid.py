@@ -21,11 +21,17 @@ LISTINGS_BEFORE_HINT = 10
 
 
 class NodesChanged(BaseException):
-    """The ServerApp must begin again, as it knows the edges' ids. Its handlers let this pass."""
+    """The ServerApp must begin again with the devices as its nodes, since it has seen the edges.
+
+    This is no `Exception`, so that the ServerApp's exception handlers let it pass.
+    """
 
 
 class ServerAppGrid(GridWrapper):
-    """Applies `app.edge_mode`. If that is not set, edges relay what their strategy cannot handle.
+    """The ServerApp's grid, whose nodes are the edges or the devices, as `app.edge_mode` says.
+
+    If that key is not set, the edges relay the messages of an app that their own strategy cannot
+    handle.
 
     Args:
         config: the topology.

@@ -1,4 +1,11 @@
-"""The LinkGrid for Flower apps, at the cloud and at edges."""
+"""The LinkGrid for Flower apps, at the cloud and at edges.
+
+A plain `LinkGrid` only delivers messages. A run of an app also needs to survive restarts, to go on
+without lost nodes, and to write metrics. So `FlowerAppGrid` treats each batch of messages with its
+replies as an exchange. A `_LiveExchange` sends the messages to the children, records who has taken
+part, and at the cloud saves the replies in the journal. After a restart of the cloud, a
+`_SavedExchange` returns the saved replies, and sends nothing.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +70,8 @@ class RecordedCall:
     Attributes:
         is_replayed: whether the journal has the call's replies, so that nothing is sent.
         nodes: the `known_node_ids` at the call's first exchange.
-        exchanges: its exchanges with the children; a message that is sent again makes a second.
+        exchanges: the call's exchanges with the children; a message that is sent again makes a
+            second exchange.
     """
 
     is_replayed: bool = False
@@ -110,7 +118,7 @@ class FlowerAppGrid(LinkGrid):
 
     Attributes:
         float32_ledger: counts what `ledger` would count if all numbers were float32.
-        plain_traffic: counts what it would count without compression and votes.
+        plain_traffic: counts what `ledger` would count without compression and votes.
         exchange_members: says which children take part; replace it before the grid opens.
         state_tracker: stamps the messages; an edge replaces it for each message of its parent.
         on_attendance: called at the end of an exchange with its first message, who was absent, and
@@ -123,12 +131,14 @@ class FlowerAppGrid(LinkGrid):
         state_ledger: at the cloud, the versions of the nodes' states.
         first_training_number: the journal's number of the first exchange that trains; 0: none.
         last_saved_number: the number of the last replies that this process has saved; 0: none.
-        last_training_number: the number of the last replies of training that it has saved.
+        last_training_number: the number of the last replies of training that this process has
+            saved.
         has_exchanged: whether any message has been sent, or answered from the journal.
         known_node_ids: what the journal saves of the nodes with the next exchange.
         absent_nodes: the nodes below that were absent from their last exchange.
         relayed_devices: the devices' names by node id, if the messages come from a `RelayGrid`.
-        unreachable_devices: those for which it has no route; they are absent from its exchanges.
+        unreachable_devices: the devices to which that `RelayGrid` has no route; they count as
+            absent from the exchanges.
     """
 
     def __init__(
@@ -314,7 +324,7 @@ class FlowerAppGrid(LinkGrid):
         return sorted(replies, key=lambda reply: ranks.pop(reply.metadata.reply_to_message_id, 0))
 
     def _unpack_bundles(self, replies: Sequence[Message]) -> list[Message]:
-        """Return replies with those of the devices in place of the edges' bundles."""
+        """Return the replies, with each edge's bundle replaced by the devices' replies in it."""
         unpacked = []
         for reply in replies:
             is_device = reply.metadata.src_node_id in self.relayed_devices
@@ -372,11 +382,14 @@ class FlowerAppGrid(LinkGrid):
             self.plain_traffic.add_message(self.names[node], direction, message)
 
     def raise_if_all_failed(self) -> None:
-        """See `NodeErrors`. Flower's strategies do not fail, but go on with the old model."""
+        """Raise RunFailed if every reply so far was an error, or every reply to a train message.
+
+        Flower's strategies do not fail then, but go on with the old model.
+        """
         self.node_errors.raise_if_all_failed()
 
     def describe_last_errors(self) -> list[str]:
-        """See `NodeErrors`."""
+        """Return a line for each of the first nodes whose errors may have made a ServerApp fail."""
         return self.node_errors.describe_last_errors()
 
 
@@ -512,9 +525,9 @@ class _LiveExchange:
         return [reply for reply in received if self._accept_reply(reply)]
 
     def _collect_sample(self, wait: bool) -> list[Message]:
-        """Collect replies without those of lost or late children, while enough others are there.
+        """Collect a sample's replies; skip lost or late children while enough others are there.
 
-        The quorum counts all children. Those that were not asked cannot complete it.
+        The quorum counts all children. The children that were not asked cannot complete the quorum.
         """
         grid = self._grid
         replies = list[Message]()
@@ -568,7 +581,7 @@ class _LiveExchange:
         return True
 
     def _take_state_report(self, child: str, content: RecordDict) -> None:
-        """Remove and keep a reply's report, as far as it is about the child or nodes below it."""
+        """Take the state report out of a reply; keep what concerns the child and its subtree."""
         if STATE_REPORT_KEY not in content:
             return
         report = pop_record(content, STATE_REPORT_KEY, StateReport)

@@ -21,7 +21,7 @@ STAMP_FIELD = "stamp"
 """The field with the `MessageStamp`, in the record `PLACEMENT_KEY` of a parent's messages.
 
 A message can be queued before its child's release is known. Earlier releases hide that record from
-the app too, and some of Flower's mods refuse a message with a further one.
+the app too, and some of Flower's mods refuse a message with a further record.
 """
 
 STATE_REPORT_KEY = "hierfl.states"
@@ -29,7 +29,7 @@ STATE_REPORT_KEY = "hierfl.states"
 
 
 class TierPosition(NamedTuple):
-    """The position of a message among those of one parent.
+    """The position of a message among the messages of one parent.
 
     Attributes:
         attempt: identifies the cloud's process, or an edge's attempt to answer its own parent.
@@ -51,10 +51,11 @@ class MessageStamp:
     """Tells a node which of its earlier messages still count.
 
     Attributes:
-        position: that of this message; empty if a parent has release 0.9.0 or an earlier one.
+        position: this message's position in the run; empty if a parent has release 0.9.0 or an
+            earlier one.
         replayed: for each earlier process of the cloud, its last batch that counts.
         first_open: the cloud's first batch that still lacks replies.
-        has_states: whether any node has reported a state; then nodes report an empty one, too.
+        has_states: whether any node has reported a state; then nodes report an empty state, too.
     """
 
     position: RunPosition = ()
@@ -63,7 +64,7 @@ class MessageStamp:
     has_states: bool = False
 
     def follows(self, earlier: RunPosition) -> bool:
-        """Return whether this message builds on the one at a position, instead of undoing it."""
+        """Return whether this message builds on the message at `earlier`, instead of undoing it."""
         if earlier[0].attempt != self.position[0].attempt:
             return earlier[0].batch <= self.replayed.get(earlier[0].attempt, 0)
         for theirs, own in zip(earlier, self.position, strict=False):

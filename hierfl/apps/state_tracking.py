@@ -30,15 +30,15 @@ class StampedBatch:
     """A batch of messages, as far as the nodes' states are concerned.
 
     Attributes:
-        stamp: that of each child's first message.
-        reports: those of the replies so far.
+        stamp: the stamp of each child's first message in the batch.
+        reports: the state reports in the replies so far.
     """
 
     stamp: MessageStamp
     reports: list[StateReport] = field(default_factory=list)
 
     def stamp_messages(self, messages: list[Message], roster: ChildRoster) -> list[Message]:
-        """Return the messages to send; they share their metadata, and so ids, with the given ones.
+        """Return stamped copies of messages, which share the originals' metadata, and so ids.
 
         The given contents stay as they are, since the journal hashes them meanwhile.
         """
@@ -74,10 +74,10 @@ class StateForwarder:
     """At an edge or a region: extends the stamp of one message, and gathers reports for its reply.
 
     Args:
-        stamp: that of the parent's message.
+        stamp: the stamp of the parent's message.
 
     Attributes:
-        reports: those of the children so far.
+        reports: the children's state reports so far.
     """
 
     def __init__(self, stamp: MessageStamp) -> None:
@@ -106,7 +106,7 @@ class StateLedger:
 
     Args:
         count_loss: called for each lost state.
-        is_device: returns whether a name is that of a device.
+        is_device: returns whether the node with a given name is a device.
         warn: receives lines for the user.
     """
 
@@ -199,7 +199,10 @@ class StateLedger:
         return json.dumps(note).encode()
 
     def replay_note(self, data: bytes) -> None:
-        """Let the batches of a `make_note` count; releases up to 0.9.0 have saved empty notes."""
+        """Restore the batches and the state versions that a note of `make_note` describes.
+
+        Releases up to 0.9.0 have saved empty notes.
+        """
         if not data:
             self._has_unstamped_past = True
             return

@@ -1,7 +1,8 @@
 """Lets a stored run compress as the release that began it did.
 
 Journals of releases up to 0.5.0 have the digests of the compressed messages, so a resumed run must
-send the same bytes again. So have those of 0.6.0 and 0.7.0, if the app has a loop of its own.
+send the same bytes again. The journals of 0.6.0 and 0.7.0 have such digests too, if the app has a
+loop of its own.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""The requests of releases 0.6.0 and 0.7.0, for their stored runs with a loop of their own.
+"""Compresses requests exactly as releases 0.6.0 and 0.7.0 did, to resume their stored runs.
 
-Such a journal has the digests of the compressed messages, so nothing here may change a byte.
+If the app of such a run has a training loop of its own, the journal has the digests of the
+compressed messages, so nothing here may change a byte.
 """
 
 from __future__ import annotations

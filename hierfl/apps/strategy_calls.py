@@ -61,7 +61,7 @@ class EdgeModeChooser(Protocol):
         """Whether the ServerApp's nodes are the devices."""
 
     def prefer_relay(self, *, has_addressed_edges: bool = False) -> None:
-        """Let the edges relay, if that is still open."""
+        """Let the edges relay, unless the topology or an earlier exchange has decided otherwise."""
 
     def allow_averaging(self, is_allowed: bool) -> None:
         """Say whether only the mean of the next replies' models is needed."""
@@ -192,7 +192,7 @@ class StrategyInterceptor:
 
     @contextmanager
     def _adopt_topology_minimum(self, strategy: Strategy) -> Iterator[None]:
-        """Let a strategy go on with the nodes that are there, once the topology's minimum is."""
+        """Within the block, let the topology's minimum of nodes suffice for a strategy."""
         if self.hold_nodes is None:
             yield
             return

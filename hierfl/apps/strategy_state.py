@@ -30,11 +30,11 @@ _SET_FROM_MESSAGES = frozenset(
 
 
 class StrategyStateWatcher:
-    """Counts the messages that change the attributes of a strategy, as those of FedAdam do.
+    """Counts the messages that change a strategy's attributes, such as the moments of FedAdam.
 
     Args:
         name: the name of the edge or the region.
-        strategy: its strategy, before the first message.
+        strategy: the node's strategy, before the first message.
     """
 
     def __init__(self, name: str, strategy: Strategy) -> None:

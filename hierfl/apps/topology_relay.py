@@ -20,9 +20,10 @@ _ROUTE_BASE = 1 << 32
 
 
 class TopologyRelay(RelayGrid):
-    """Lists a device unless an exchange has ended without it and it is not connected again.
+    """A `RelayGrid` that keeps listing a disconnected device until an exchange has missed it.
 
-    So a quorum waits for a device that is being restarted, as it does without edges.
+    The device is listed again once it is connected. So a quorum waits for a device that is being
+    restarted, as it does without edges.
     """
 
     _link: FlowerAppGrid

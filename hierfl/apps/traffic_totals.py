@@ -37,8 +37,8 @@ class StoredTrafficTotals:
 
     Args:
         file: where the totals are stored.
-        line: the last line of metrics.jsonl. It has the bytes of all finished rounds if the file is
-            lost in a power cut, or if 0.7.0 or earlier has begun the run.
+        line: the last line of metrics.jsonl. That line supplies the bytes of all finished rounds if
+            `file` is lost in a power cut, or if 0.7.0 or earlier has begun the run.
 
     Attributes:
         earlier: the totals; without counts in a new run.
@@ -63,7 +63,7 @@ class StoredTrafficTotals:
         return any(self.earlier.get("bytes", {}).values()) and "plain_bytes" not in self.earlier
 
     def add_earlier(self, kind: str, counts: Mapping[str, int]) -> dict[str, int]:
-        """Return the whole run's counts of a kind, given those of this process."""
+        """Return the whole run's counts of a kind, given the counts of this process."""
         earlier = self.earlier.get(kind, {})
         return {name: counts.get(name, 0) + earlier.get(name, 0) for name in {**counts, **earlier}}
 
@@ -84,7 +84,7 @@ class ReportedAppTotals:
         processes: the last known process by node, also from earlier clouds.
         unseen_restarts: the restarts that no link has counted, since the cloud was down as well.
         votes: the fields of `VoteCounts` since this cloud's start.
-        plain_bytes: the bytes by link, likewise.
+        plain_bytes: the payload without compression and votes, by link, since this cloud's start.
     """
 
     def __init__(self, earlier: CountsByKind) -> None:

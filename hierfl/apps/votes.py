@@ -25,7 +25,7 @@ _NO_VOTES_WARNINGS = {
         "vote needs two nodes of one parent, after their first train message."
     ),
 }
-"""By the key that asks for votes."""
+"""The warning for a run in which nobody has voted, by the key that asks for votes."""
 
 
 def list_final_vote_warnings(vote_key: str, counts: VoteCounts) -> list[str]:
@@ -53,7 +53,8 @@ class VoteReporter:
     Args:
         grid: the parent's link to its children.
         send: gets the new counts, and the report that it passes on.
-        can_send: whether that is possible now; if not, the counts wait for the next report.
+        can_send: returns whether sending is possible now; if not, the counts wait for the next
+            report.
     """
 
     def __init__(

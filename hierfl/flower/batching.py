@@ -63,7 +63,7 @@ class BatchingGrid(GridWrapper):
         super().__init__(grid)
         self._allow_averaging = allow_averaging
         self._on_replies = on_replies
-        self.compressors: list[Compressor] = []  # that of `start_compressing`, if it is in use
+        self.compressors: list[Compressor] = []  # the compressor that `start_compressing` added
         self._lock = threading.Lock()
         self._unsent: list[Message] = []
 

@@ -27,7 +27,7 @@ class LinkGrid(VotingGrid):
             FedAvg().start(grid=grid, initial_arrays=arrays, num_rounds=100)
 
     The nodes' optimizers can vote here; see `hierfl.optim`. The arguments and the other methods are
-    those of `hierfl.link.link_grid.LinkGrid`.
+    described at `hierfl.link.link_grid.LinkGrid`.
     """
 
     def make_tally(self, rule: str, layout: str) -> BallotTally:
@@ -36,9 +36,9 @@ class LinkGrid(VotingGrid):
     def note_strategy(self, strategy: Any) -> None:
         """Fit the votes to a strategy, and forbid them from now on if it has differential privacy.
 
-        Its noise assumes that a node's data affect only that node's reply, but a vote carries them
-        into all replies. Flower's `Strategy.start` calls this; a loop of your own must do so
-        itself.
+        The noise of differential privacy assumes that a node's data affect only that node's reply,
+        but a vote carries them into all replies. Flower's `Strategy.start` calls this method; a
+        loop of your own must do so itself.
         """
         self.has_private_strategy |= has_differential_privacy(strategy)
         key = get_weight_key(strategy)

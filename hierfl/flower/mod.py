@@ -1,4 +1,4 @@
-"""The Flower mod for nodes: it decodes the arrays of a request, and encodes those of the reply."""
+"""The Flower mod for nodes: it decodes a request's arrays, and encodes the reply's arrays."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ OLDER_WEIGHT_KEY = "num_examples"
 """The metric that is the weight of a reply."""
 
 OWN_METRIC_PREFIX = "metrics."
-"""Keeps the app's metric `loss` apart from the result's loss."""
+"""The prefix of the app's own metrics, which keeps a metric `loss` apart from the result's loss."""
 
 NO_ARRAYS_KEY = "_empty"
 """The name of Flower's stand-in, which keeps the format of a model without arrays."""
@@ -30,7 +30,7 @@ def make_empty_model() -> ArrayRecord:
 
 
 def is_older_request(message: Message) -> bool:
-    """Return whether a message is a `FitIns` or one of its kind."""
+    """Return whether a message is a request of Flower's older interface, such as `FitIns`."""
     return any(name.startswith(OLDER_RECORD_PREFIXES) for name in message.content)
 
 
@@ -58,7 +58,7 @@ def find_result_metrics(content: RecordDict) -> ConfigRecord | None:
 def convert_from_result(result: RecordDict, weight_key: str) -> RecordDict:
     """Return a `FitRes` or an `EvaluateRes` with one MetricRecord, which has all its numbers.
 
-    Its original `metrics` stay beside that record.
+    The result's original `metrics` stay beside that record.
     """
     metrics = MetricRecord()
     for record in result.metric_records.values():
@@ -89,7 +89,8 @@ def convert_to_result(
     Args:
         content: the aggregate of `replies`.
         weight_key: the metric with the number of examples.
-        replies: from `convert_from_results`. A number that only some have is averaged over these.
+        replies: from `convert_from_results`. A number that only some replies have is averaged over
+            these replies.
     """
     kind = "fitres" if content.array_records else "evaluateres"
     metrics: dict[str, Any] = dict(content.metric_records["metrics"])
@@ -122,7 +123,7 @@ def _select_numbers(result: RecordDict) -> dict[str, float]:
 
 
 def _average_numbers(replies: Sequence[RecordDict], weight_key: str) -> dict[str, Any]:
-    """Return the weighted mean of each number; one on which all agree keeps its type."""
+    """Return the weighted mean of each number; a number equal in all replies keeps its type."""
     found: dict[str, list[tuple[float, Any]]] = {}
     for reply in replies:
         for key, value in _select_numbers(reply).items():

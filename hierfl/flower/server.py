@@ -43,15 +43,16 @@ def start_server(
         grpc_max_message_length: not needed: a message may have half the size of the memory.
         certificates: for TLS, the CA's certificate, the server's certificate and its key, as PEM.
         compress: whether models are compressed in both directions, as by `Compressed`.
-        one_bit: instead, as by `OneBit`. That is coarse, and can multiply the error of a
-            regression: compare the result once with that of `compress`.
+        one_bit: whether models are compressed as by `OneBit` instead. That compression is coarse,
+            and can multiply the error of a regression: compare the result once with the result of
+            `compress`.
         exact_arrays: the positions of arrays that compression never rounds, from 0; -1 is the last.
         average_at_edges: says that the strategy needs only the weighted mean of the models, so that
             edges may average them. Flower's own averaging strategies are recognized without it,
             and for those that need each model, such as FedMedian, it is ignored with a warning.
         nodes_csv: a file that gets each node's time, bytes and energy in each round, in place of
             its earlier content; None: nothing is measured.
-        meter: for that file, a shell command that prints the server's power in watts.
+        meter: for `nodes_csv`, a shell command that prints the server's power in watts.
         watts: without a meter, the power of a busy CPU core, from which the energy is estimated.
 
     Raises:

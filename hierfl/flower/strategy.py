@@ -42,7 +42,7 @@ _NOT_GIVEN: Any = object()
 
 
 class CompressingStrategy(Strategy):
-    """What `Compressed` and `OneBit` share: all but the choice of steps."""
+    """The base class of `Compressed` and `OneBit`, which adds compression to a wrapped strategy."""
 
     _end_class: type[ServerEnd]
     _codecs: tuple[CodecSpec | None, CodecSpec | None] = None, None
@@ -192,8 +192,8 @@ class Compressed(CompressingStrategy):
     change. An array that cannot be rounded within that bound travels exactly.
 
     The ClientApp needs the mod: `ClientApp(mods=[hierfl.flower.onebit()])`. Strategy and
-    app send and get whole arrays, of any number, shape and dtype. Other attributes and methods are
-    those of the wrapped strategy.
+    app send and get whole arrays, of any number, shape and dtype. Other attributes and methods come
+    from the wrapped strategy.
 
     Args:
         strategy: any strategy of `flwr.serverapp.strategy` or `flwr.server.strategy`.
@@ -227,15 +227,15 @@ class OneBit(CompressingStrategy):
     """Like `Compressed`, but with coarse steps that save more bytes and have no bound.
 
     That suits most classifiers, but can multiply the error of a regression. Compare the result once
-    with that of `Compressed`.
+    with the result of `Compressed`.
 
     Args:
         strategy: any strategy of `flwr.serverapp.strategy` or `flwr.server.strategy`.
-        codec: instead, a codec for the nodes' updates: "sign" (one bit per coordinate and a scale
-            per tensor), any other codec of hierfl, your own `module:Class`, or
-            {name: {option: value}}. All nodes must then get one model, and return its shapes.
-        downlink: a codec for the model's changes. If only one of the two is given, the other is
-            "sign".
+        codec: in place of the coarse steps, a codec for the nodes' updates: "sign" (one bit per
+            coordinate and a scale per tensor), any other codec of hierfl, your own `module:Class`,
+            or {name: {option: value}}. All nodes must then get one model, and return its shapes.
+        downlink: a codec for the model's changes. If only one of `codec` and `downlink` is given,
+            the other is "sign".
         exact_arrays: the names or positions of arrays that are never rounded; not with a codec.
 
     Raises:

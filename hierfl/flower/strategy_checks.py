@@ -135,7 +135,7 @@ PER_MODEL_STRATEGY_NAMES = frozenset(
 
 
 ROBUST_STRATEGY_NAMES = frozenset({"Bulyan", "FedMedian", "FedTrimmedAvg", "Krum", "MultiKrum"})
-"""Those of them that are there to keep bad nodes out of the model."""
+"""Flower's strategies whose purpose is to keep bad nodes out of the model."""
 
 
 def refuse_robust_strategy(strategy: Strategy | OlderStrategy) -> None:

@@ -6,9 +6,9 @@ With the ballots b_k of the K nodes whose gradients are finite, for each tensor:
     majority:   decision = sign(sum_k b_k),   with a random sign in a tie
     weights:    as mean, but with sum_k n_k decode(b_k) / sum_k n_k, for the nodes' weights n_k
 
-The first is error feedback at the server, as in dist-EF-SGD (Zheng, Huang and Kwok 2019, arXiv
-1905.10936). The second is the edge's step of HierSignSGD (arXiv 2602.02355, Algorithm 1). A node
-without a gradient for a tensor adds nothing to its sum.
+The rule `mean` is error feedback at the server, as in dist-EF-SGD (Zheng, Huang and Kwok 2019,
+arXiv 1905.10936). The rule `majority` is the edge's step of HierSignSGD (arXiv 2602.02355,
+Algorithm 1). A node without a gradient for a tensor adds nothing to its sum.
 """
 
 from __future__ import annotations

@@ -6,11 +6,12 @@ each reply when it has it; see `SessionRelay`. Neither end waits for the other, 
 one round trip. The messages of a session are numbered, and a reply's position in a bundle is the
 number of its message.
 
-That needs `SERIAL_OPTION` at both ends. If one is of 0.7.0, replies travel in the answers to
-bundles, and the edge asks for another bundle with `READY_NOTICE`, which costs a second round trip.
+Pushing replies needs `SERIAL_OPTION` at both ends. If one end has release 0.7.0, replies travel in
+the answers to bundles, and the edge asks for another bundle with `READY_NOTICE`, which costs a
+second round trip.
 
 An edge that is one client, or of a release up to 0.6.0, ignores the session and answers each bundle
-as a whole. Its answer shows that, since it names no session.
+as a whole. The parent recognizes such an edge by an answer that names no session.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class _ClientRequest(NamedTuple):
 
 
 class MessageDispatcher:
-    """Sends messages, and has exactly one reply for each. It belongs to the grid's thread.
+    """Sends messages, and has exactly one reply for each. Only the grid's thread uses it.
 
     Args:
         grid: knows where the clients are.

@@ -32,7 +32,7 @@ CLIENT_POLL_S = 0.05
 END_POLL_S = 0.2
 
 GATHER_S = 0.02
-"""The most seconds for which an instruction waits for those to other clients, to share a bundle."""
+"""The most seconds for which an instruction waits to share a bundle with other instructions."""
 
 DISMISSAL_DELAY_S = 1.0
 """Seconds by which a client's connection outlasts its call.
@@ -43,7 +43,7 @@ If the whole run ends meanwhile, a client that connects again at once does not m
 REJOIN_DELAY_S = 5.0
 """Seconds after which a client that a failed call has not ended joins again, once it has replied.
 
-That is an edge with rounds of its own, or a client of an edge of a release up to 0.6.0.
+Such a client is an edge with rounds of its own, or a client of an edge of a release up to 0.6.0.
 """
 
 
@@ -52,12 +52,12 @@ class _Client:
     """A client for which the edge has joined the server.
 
     Attributes:
-        call: its call; None once that has ended.
+        call: the client's call at the server; None once the call has ended.
         request: the message that has no reply yet.
         is_leaving: whether the edge is ending the call.
         rejoin_at: when the client may get another call, by `time.monotonic`.
-        dismiss_at: when its own connection is to be ended.
-        error: the reason that it then gets; "" if its run is done.
+        dismiss_at: when the client's connection to this edge is to be ended.
+        error: the reason that the client gets with its dismissal; "" if the client's run is done.
     """
 
     call: JoinCall | None
@@ -69,12 +69,12 @@ class _Client:
 
 
 class EachClientUplink:
-    """Keeps one call to the server for each client. If either of the two ends, so does the other.
+    """Keeps one call to the server for each client; a call ends with its client, and vice versa.
 
     Args:
         connector: the server's address, its TLS, and the patience.
-        dispatcher: that of the edge's open grid.
-        sender: that grid, or one around it that compresses.
+        dispatcher: the dispatcher of the edge's `OpenGrid`.
+        sender: the edge's `OpenGrid`, or a compressing grid around it.
         loop: the process's event loop for links.
         min_clients: the clients that must be connected before the first joins.
     """

@@ -203,7 +203,7 @@ class _ClientStream(ClientApp):
     def _answer_requests(self) -> None:
         with suppress(_ClientGone):
             while (frame := self._requests.get()) is not None:
-                # The ledger is to have the bytes that cross the network, not those of the frames.
+                # The ledger is to have the bytes that cross the network, not the frames' sizes.
                 self._link.ledger.correct(self._child.name, "down", -len(frame))
                 # No responder is kept: it would cache the reply, and no request comes twice.
                 reply = RequestResponder(self, self._context).answer_message(parse_request(frame))

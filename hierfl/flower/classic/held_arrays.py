@@ -16,7 +16,7 @@ MAX_HELD_MODELS = 8
 
 
 class SentArrays:
-    """The parent's list of the arrays that one edge holds. The parent alone decides on them."""
+    """The parent's list of the arrays that one edge holds. Only the parent changes the list."""
 
     def __init__(self) -> None:
         self._numbers: dict[Hashable, int] = {}  # by the values of the arrays

@@ -13,7 +13,7 @@ from hierfl.link.channel_options import HEARTBEAT_S
 from hierfl.link.connector import ParentConnector, RetryPolicy
 
 IDLE_HEARTBEAT_S = 720.0
-"""Gives a ping every six minutes; Flower's server disconnects who pings within five."""
+"""Gives a ping every six minutes; Flower's server drops a client that pings within five."""
 
 LEFT_RESULT = pb.Result(leave=pb.Result.Left(reason=1)).SerializeToString()
 
@@ -24,7 +24,8 @@ class ServerWatch:
     """Probes a server without joining it, and explains why its calls end.
 
     Args:
-        connector: the server's address, its TLS, and the patience. It gets pings that suit Flower.
+        connector: the server's address, its TLS, and the patience. The connector's ping interval is
+            set to suit Flower's server.
     """
 
     def __init__(self, connector: ParentConnector) -> None:

@@ -1,4 +1,9 @@
-"""An edge's end of the session of its parent's `MessageDispatcher`."""
+"""An edge's end of the session of its parent's `MessageDispatcher`.
+
+A slow client must not hold up the other clients of its edge. So the edge answers each bundle of a
+session at once, without waiting for any client. Between two bundles, a thread collects the clients'
+replies, and pushes them to the parent. `dispatcher` describes the protocol.
+"""
 
 from __future__ import annotations
 
@@ -39,9 +44,9 @@ class SessionRelay:
 
     Args:
         dispatcher: reaches the edge's clients.
-        inbox: that of the dispatcher's link.
+        inbox: the inbox of the dispatcher's link.
         send_progress: sends progress to the parent; any thread may call it.
-        push: likewise sends a bundle of replies.
+        push: sends a bundle of replies to the parent; any thread may call this function.
     """
 
     def __init__(

@@ -25,7 +25,7 @@ def format_dismissal(status: grpc.StatusCode, details: str) -> str:
 
 
 def choose_client_status(goodbye: pb.Goodbye) -> grpc.StatusCode:
-    """Return the status that ends a client's call; without one of its own, the server is gone."""
+    """Return the status that ends a client's call; UNAVAILABLE if the goodbye implies none."""
     if goodbye.code in (pb.Goodbye.REFUSED, pb.Goodbye.BREACH):
         return grpc.StatusCode.ABORTED
     for status in grpc.StatusCode:

@@ -137,7 +137,7 @@ class ClassicUplink:
             call.write(None)
 
     def _ask_cluster(self, kind: str, content: RecordDict) -> bytes:
-        """Return the cluster's result; a failure costs the server one result, as a client's."""
+        """Return the cluster's result; if the cluster fails, a result that reports a failure."""
         self._round += kind == "train"
         request = Message(content, 0, kind, group_id=str(self._round or 1))
         try:
@@ -155,7 +155,7 @@ class ClassicUplink:
             self._server.check_now_and_then()
 
     def _interrupt_clients(self, call: _ServerCall) -> None:
-        """Stop waiting for the clients if the call has ended for which they work; any thread."""
+        """Stop waiting for the clients if they work for this ended call. Thread-safe."""
 
         def interrupt() -> None:
             if self._asking_call is call:  # this may run as late as in the next call
@@ -188,7 +188,7 @@ class _ServerCall:
 
     Attributes:
         ended: set when the call is over.
-        error: what has ended it; None if nothing went wrong.
+        error: the error that has ended the call; None if nothing went wrong.
     """
 
     def __init__(self, channel: grpc.Channel, on_end: Callable[[_ServerCall], None]) -> None:

@@ -4,9 +4,10 @@ The rule for one array is in `steps`, `downlink` and `uplink`, and `entropy` cod
 `server_end` and `node_end` apply it to messages, in the form that `payloads` describes. `grid` puts
 the server's end around a Flower grid.
 
-There are two choices of steps. Those of `Compressed` are in `bounded_steps`, which `bounded_end`
-selects. For `OneBit`, the server chooses them by what it measures: those of requests in
-`request_history` and `sensitivity`, those of replies in `reply_history` and `rounds`.
+A step is the distance between two neighbouring values to which an array can be rounded. There are
+two choices of steps. The steps of `Compressed` are in `bounded_steps`, which `bounded_end` selects.
+For `OneBit`, the server chooses the steps by what it measures: the steps of requests in
+`request_history` and `sensitivity`, and the steps of replies in `reply_history` and `rounds`.
 
 `flat` is the format of releases up to 0.5.0.
 """

@@ -78,7 +78,7 @@ def compute_spread(values: Floats) -> float:
 
 
 def is_nearly_equal(values: Floats, other: Floats, tolerance: float) -> bool:
-    """Return whether all values are within a relative tolerance of those of another array."""
+    """Return whether two arrays of one shape and dtype are equal within a relative tolerance."""
     if (values.shape, values.dtype) != (other.shape, other.dtype):
         return False
     with np.errstate(all="ignore"):  # a sample first, since most arrays differ everywhere

@@ -1,4 +1,4 @@
-"""The server's end with the steps of `bounded_steps`."""
+"""The server's end of the compression of `Compressed`, with the steps of `bounded_steps`."""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 
 The harm of rounding cannot be seen in the weights, since a few directions may decide the loss. So,
 as in error-bounded compressors such as SZ, no harm is estimated. The sender rounds an array, checks
-each value against a bound, and sends the array exactly if one exceeds it. The bound falls with the
-changes, so a training that converges is rounded ever more finely.
+each value against a bound, and sends the array exactly if any value's error exceeds the bound. The
+bound falls with the changes, so a training that converges is rounded ever more finely.
 """
 
 from __future__ import annotations
@@ -25,12 +25,16 @@ from hierfl.flower.compression.versions import SentArray
 BOUND_PER_CHANGE = 1 / 8
 """The largest error of a value, relative to the root mean square of its array's change.
 
-It is also the step. Rounding takes half of the bound. The rest is left for a request's step, which
-must be a power of two, and for the error that a reply carries over from the one before.
+This bound is also the step. Rounding takes half of the bound. The rest is left for a request's
+step, which must be a power of two, and for the error that a reply carries over from the previous
+reply.
 """
 
 CARRIED_ERROR_PER_BOUND = 0.45
-"""A little below that half, since a node fits its step to the values."""
+"""The largest error that a reply carries over from the previous reply, relative to the bound.
+
+The share is a little below the half that rounding leaves, since a node fits its step to the values.
+"""
 
 SUM_ERROR_ULPS = 128
 """By so many units in the last place, a mean of equal arrays may differ from them."""

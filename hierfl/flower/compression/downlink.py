@@ -1,4 +1,4 @@
-"""The rule for one array on its way to a node.
+"""How the server rounds and encodes one array of a request to a node.
 
 Each value becomes the middle of the step in which it lies, so it keeps its sign, and zero stays
 zero. Steps are powers of two, so all machines calculate the same bits. The rounded array does not
@@ -28,20 +28,29 @@ from hierfl.flower.compression.sensitivity import Sensitivity
 from hierfl.flower.compression.steps import MAX_LEVEL, MIN_RELATIVE_STEP, Scale, Steps, fold_shape
 
 MODEST_STEP_PER_CHANGE = 4.0
-"""See `Sensitivity.limit_step_by_spread`; relative to the root mean square of the last change."""
+"""The `modest_step` of `Sensitivity.limit_step_by_spread` for an array of a request.
+
+The step is relative to the root mean square of the array's last change.
+"""
 
 MAX_STEP_PER_CHANGE = 16.0
-"""The largest step, relative to the same."""
+"""The largest step, relative to the root mean square of the array's last change."""
 
 MAX_RELATIVE_STEP = 1 / 3
 """The largest step, relative to the spread of the values."""
 
 FIRST_RELATIVE_STEP = 1 / 8
-"""The same after an exact version, when nothing may be known of the nodes' sensitivity."""
+"""The largest step after an exact version, relative to the spread of the values.
+
+At that time, nothing may be known of the nodes' sensitivity.
+"""
 
 RELATIVE_STEP_AFTER_LEAP = 1 / 32
-"""The same if the change exceeds half the spread. A training that is so far from its end can
-still choose among solutions, and noise would influence that choice."""
+"""The largest step after an exact version and a leap, relative to the spread of the values.
+
+A leap is a change that exceeds half the spread. A training that is so far from its end can
+still choose among solutions, and noise would influence that choice.
+"""
 
 
 class ValueRange(NamedTuple):
@@ -62,7 +71,7 @@ class ValueRange(NamedTuple):
     def impose(self, values: Floats) -> Floats:
         """Return a copy of rounded values that has exactly this range.
 
-        Replies stay within their own range, so a narrower one would wear the extremes down.
+        Replies stay within their own range, so a narrower range would wear the extremes down.
         """
         with np.errstate(over="ignore"):  # only with a peer's malformed range
             clipped: Floats = np.clip(values, self.least, self.greatest)
@@ -91,10 +100,10 @@ class RoundedArray:
     Attributes:
         levels: in the array's shape. For a value of v steps, the level is floor(v) if v is
             positive, and -1 - floor(-v) if v is negative.
-        steps: the steps.
+        steps: the step to which each value is rounded.
         has_zeros: whether the level 0 is kept for zeros, and positive levels are higher by 1.
         dtype: the array's dtype.
-        value_range: that of the exact array. Release 0.6.0 neither sends nor reads it.
+        value_range: the range of the exact array. Release 0.6.0 neither sends nor reads the range.
     """
 
     levels: Integers

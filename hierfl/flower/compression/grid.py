@@ -31,7 +31,7 @@ class CompressedGrid(GridWrapper):
     `send_and_receive` as well as with `push_messages` and `pull_messages`.
 
     Args:
-        grid: the inner grid that sends the messages: one of hierfl's, or that of Flower's engine.
+        grid: the inner grid that sends the messages: a grid of hierfl or of Flower's engine.
         compression: encodes the messages and decodes the replies.
     """
 
@@ -83,7 +83,7 @@ class CompressedGrid(GridWrapper):
                 self._pending_by_id.pop(recent.popleft(), None)
         return message_ids
 
-    def pull_messages(  # type: ignore[override]  # the first name is that of Flower 1.43
+    def pull_messages(  # type: ignore[override]  # Flower 1.43 uses the first name
         self,
         reply_to_message_ids: Iterable[str] | None = None,
         *,
@@ -94,7 +94,7 @@ class CompressedGrid(GridWrapper):
 
         Args:
             reply_to_message_ids: the messages whose replies are returned; None: all.
-            message_ids: the same, as Flower called it before 1.43.
+            message_ids: the name of `reply_to_message_ids` before Flower 1.43.
             filters: other arguments of the inner grid.
 
         Raises:
@@ -158,7 +158,7 @@ class _PendingCompressedRequest:
 
     Attributes:
         request: what the compressor has returned for the message that was sent last.
-        original_message: the caller's message, if `request` is a second one for it.
+        original_message: the caller's message, if `request` repeats that message.
     """
 
     request: Any

@@ -1,4 +1,4 @@
-"""The node's end: it decodes the arrays of a request, and encodes those of the reply."""
+"""The node's end of the compression: decodes a request's arrays, and encodes the reply's arrays."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ class NodeEnd:
 
     Args:
         state: what the node keeps between messages: the arrays that it has received, and the
-            rounding errors of its last reply. It is changed in place, and may be lost at any time.
+            rounding errors of its last reply. The state is changed in place, and may be lost at any
+            time.
     """
 
     def __init__(self, state: RecordDict) -> None:
@@ -81,7 +82,7 @@ class NodeEnd:
         self._state[_HELD_KEY] = ArrayRecord(payloads.merge_held(held, now_held))
         self._state[_VERSIONS_KEY] = ConfigRecord(payloads.merge_held(held_versions, versions))
         session = ConfigRecord({"id": str(content[ONEBIT_RECORD_KEY].get("session"))})
-        if self._state.get(_SESSION_KEY) != session:  # the errors are those of another training
+        if self._state.get(_SESSION_KEY) != session:  # the errors come from another training
             self._state.pop(_ERRORS_KEY, None)
             self._state.pop(_CHECKSUMS_KEY, None)
             self._state[_SESSION_KEY] = session
@@ -136,7 +137,11 @@ class NodeEnd:
     def _round(
         self, place: str, array: Array, values: Floats, base: Floats | None, position: int
     ) -> Array:
-        """Return an array of the reply as an update; exactly if it is new, or as it was before."""
+        """Return an array of the reply as a rounded update, or else compressed without loss.
+
+        The array stays exact if it is new, if it is the same as in the last reply, or if it cannot
+        be rounded.
+        """
         self._checksums[place] = checksum = zlib.crc32(array.data)
         earlier = self._state.config_records.get(_CHECKSUMS_KEY, ConfigRecord()).get(place)
         # Values that the app has left alone would bring the request's rounding into the model.
@@ -157,7 +162,7 @@ class NodeEnd:
 
 
 def _shares_values(values: Floats, base: Floats) -> bool:
-    """Return whether more than a hundredth of the values are those of `base`, and not zero."""
+    """Return whether more than a hundredth of the values equal `base` and are not zero."""
     return 100 * int(np.count_nonzero((values == base) & (values != 0))) > values.size
 
 
@@ -217,7 +222,8 @@ def _is_unchanged(array: Array, received: Array) -> bool:
 def _find_nearest(values: Floats, bases: Mapping[str, Floats | None], place: str) -> str:
     """Return the place of the received array from which values have come; "" if none fits.
 
-    That is their own place if its array is near. A reply with fewer arrays shifts the places.
+    The result is `place` itself if the array received there is near the values. A reply with fewer
+    arrays shifts the places.
     """
     sample = take_sample(values, 256).astype(np.float64)
     distances = {}

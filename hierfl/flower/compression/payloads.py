@@ -1,4 +1,4 @@
-"""How compressed arrays stand in a message.
+"""The wire format of compressed arrays in a Flower message.
 
 A compressed array keeps its place, name, shape and dtype. Its `stype` is `COMPRESSED_STYPE`, and
 its data begin with a byte of `Form`. A ConfigRecord marks the message.
@@ -57,7 +57,7 @@ BOUNDED_KEY = "bounded"
 """In a request's record, optional: the node is to use the steps of `bounded_steps`."""
 
 INFLATES_KEY = "inflates"
-"""In either record, optional: its sender reads `Form.BYTES`, unlike 0.7.0 or earlier."""
+"""In a request's or reply's record, optional: the sender reads `Form.BYTES` (after 0.7.0)."""
 
 MAX_PLAIN_BYTES = 1024
 """Texts and other bytes up to this size are not deflated."""
@@ -74,7 +74,7 @@ class Form(IntEnum):
 
     HELD = 0  # in a request: the version of the array that the node holds in this place
     LEVELS = 1  # in a request: the new version, and a `RoundedArray`
-    LEVEL_CHANGES = 2  # in a request: the held version, then the same, relative to that version
+    LEVEL_CHANGES = 2  # in a request: the held version, then `LEVELS`, relative to that version
     DEFLATED = 3  # a block with the array's own data
     RETURNED = 4  # in a reply: the position of an equal array of the request, as int32
     UPDATE = 5  # in a reply: a `RoundedUpdate`
@@ -166,7 +166,8 @@ def deflate_array(array: Array, strategy: int | None = None) -> Array:
 
     Args:
         array: the array.
-        strategy: that of zlib. None: the slow search for repeats only if it pays on a part.
+        strategy: zlib's compression strategy. None: the slow search for repeats is used only if it
+            pays on a part of the array.
     """
     if strategy is None:
         part = array.data[-_DEFLATE_TRIAL_BYTES:]
@@ -236,7 +237,7 @@ def count_towards_limit(array: Array) -> int:
 def check_coordinate_limit(
     arrays: Iterable[Array], limit: int, returned: Iterable[Array] = ()
 ) -> None:
-    """Raise PayloadError if decoding a message's arrays would make more coordinates than that.
+    """Raise PayloadError if decoding a message's arrays would make more than `limit` coordinates.
 
     Args:
         arrays: the message's arrays.

@@ -35,18 +35,24 @@ MIN_STEP_PER_DRIFT = 1 / 5
 explain. A model that is still under way gains nothing from more bits."""
 
 DECAY = 3 / 4
-"""A movement is the sum of all changes, each times this for each round since then. Its moving
-average, with the same decay, keeps a steady drift and little of the noise."""
+"""The factor by which an earlier change counts less in a movement with each round.
+
+A movement is the sum of all changes, each with this decay. The movement's moving average, with the
+same decay, keeps a steady drift and little of the noise.
+"""
 
 MODEST_STEP_PER_CHANGE = 1.25
-"""See `Sensitivity.limit_step_by_spread`; relative to the last change of the replies' mean."""
+"""The `modest_step` of `Sensitivity.limit_step_by_spread` for an array of a reply.
+
+The step is relative to the last change of the replies' mean.
+"""
 
 STEP_PER_UPDATE = 1.0
 """The largest step, relative to a typical update, unless the next model is the replies' mean.
 Errors cancel only in a mean: the median of coarse updates, mostly zeros, would hardly move."""
 
 MEAN_TOLERANCE = 0.1
-"""A model counts as that mean if it differs by less than this share of the mean update."""
+"""A model counts as the replies' mean if they differ by less than this share of the mean update."""
 
 MIN_COSINE = 1 / 3
 """From this cosine on, a model's change counts as a step along the replies."""
@@ -136,8 +142,9 @@ class ReplyHistory:
     def _measure_movement(self, means: Floats) -> Floats:
         """Return the least movement of the updates' sum, the replies and the model.
 
-        Each can be the only one that settles: with momentum at the server, with replies that are
-        statistics, and with a median that ignores wild replies.
+        Each of the three can be the only one that settles: the updates' sum with momentum at the
+        server, the replies if they are statistics, and the model with a median that ignores wild
+        replies.
         """
         replies, model = means
         is_first = self._averages is None

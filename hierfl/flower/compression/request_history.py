@@ -28,7 +28,7 @@ SAMPLE_SIZE = 2**16
 """About so many values of an array are compared with its latest version."""
 
 SHORT_SAMPLE_SIZE = 256
-"""The same for other versions, of which there may be one for each node."""
+"""About so many values are compared with each other version; each node may hold its own."""
 
 MAX_SHORT_SAMPLES = 2**14
 
@@ -39,9 +39,9 @@ class ArrayRecipients:
 
     Attributes:
         requests: the id of each node, with the type of its message.
-        held: the versions that they hold in this place.
-        are_all: whether they are several, and no node of the batch gets another array.
-        will_train: whether any of them is asked to train.
+        held: the versions that the nodes hold in this place.
+        are_all: whether there are several nodes, and no node of the batch gets another array.
+        will_train: whether any of the nodes is asked to train.
     """
 
     requests: Collection[tuple[int, str]]
@@ -93,10 +93,10 @@ class RequestHistory:
         """Return an array as its recipients get it.
 
         Args:
-            place: its key in `list_arrays`.
+            place: the array's key in `list_arrays`.
             array: the array.
-            source: its `hash_array`.
-            recipients: the nodes that get it.
+            source: the array's `hash_array`.
+            recipients: the nodes that get the array.
         """
         values = read_floats(array)
         if values is None or is_small(values):

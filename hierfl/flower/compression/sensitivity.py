@@ -3,7 +3,7 @@
 The server sends x + e in place of x, and adds the nodes' updates to x. If training has the Jacobian
 J, the next version is off by (J - I) e. Since e is unrelated to all else, the regression of the
 array's change on e has the slope trace(J - I) / size. For a contraction, the mean square of
-(J - I) e is at most twice that of e times |slope|.
+(J - I) e is at most twice the mean square of e times |slope|.
 
 The slope is near 0 for a neural network, and -1 for nodes that converge within a round. It is
 positive if the replies bring e back, as when they have another shape; such errors add up.
@@ -26,7 +26,7 @@ ERROR_PER_SPREAD = 1 / 500
 """A rounding error that is always allowed, relative to the spread of the values."""
 
 NOISE_PER_SPREAD = 1 / 6000
-"""What larger errors may add to the array in a round, relative to the same."""
+"""What larger errors may add to the array in a round, relative to the spread of the values."""
 
 ACCUMULATED_ROUNDS = 64
 """For how many rounds errors are assumed to add up, if the slope is positive."""
@@ -40,11 +40,12 @@ STEP_PER_ERROR = math.sqrt(12)
 
 @dataclass(frozen=True)
 class Sensitivity:
-    """An estimate of the slope.
+    """An estimate of how much of an array's rounding error comes back in its next change.
 
     Attributes:
-        slope: the weighted mean of the measurements.
-        precision: 1 / its variance.
+        slope: the slope of the regression of the change on the error, as the weighted mean of the
+            measurements.
+        precision: 1 / the variance of the slope.
     """
 
     slope: float = 0.0
@@ -89,7 +90,8 @@ class Sensitivity:
     def estimate_noise(self, accumulated: float, error: float) -> float:
         """Return the noise in the next version, for `accumulate_errors` and the last error.
 
-        All three are root mean squares. While the slope is uncertain, the result is too high.
+        The arguments and the result are root mean squares. While the slope is uncertain, the result
+        is too high.
         """
         # The first holds if all directions are equally sensitive, the second if only a few are.
         return max(self._share * accumulated, math.sqrt(self._share / 2) * error)
@@ -104,11 +106,11 @@ class Sensitivity:
 
     @property
     def _proven_gain(self) -> float:
-        """A lower bound of the noise's mean square, relative to that of the rounding errors."""
+        """A lower bound of the noise's mean square, relative to the errors' mean square."""
         size = max(abs(self.slope) - 2 * self._standard_error, 0.0)
         return ACCUMULATED_ROUNDS * size * size if self.slope > 0 else size
 
     @property
     def _possible_gain(self) -> float:
-        """An upper bound of the same."""
+        """An upper bound of the noise's mean square, relative to the errors' mean square."""
         return max(abs(self.slope) + self._standard_error, self._proven_gain)

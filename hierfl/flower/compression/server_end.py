@@ -1,4 +1,10 @@
-"""The server's end: it encodes the arrays of requests, and decodes those of the replies."""
+"""The server's end of the compression: encodes the requests' arrays, and decodes the replies.
+
+A node that holds an earlier version of an array needs only the difference, but nodes may hold
+different versions, and a message may be lost. So the server remembers the versions that each node
+has confirmed with a reply, and encodes an array once for all nodes that hold the same version. A
+node whose versions are unknown gets whole arrays.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +44,7 @@ MAX_KNOWN_NODES = 2**16
 
 
 _UNREADABLE_REASONS = (payloads.COMPRESSED_STYPE, "pickled")
-"""In the errors of `Array.numpy` and of the older interface's `np.load` for a compressed array."""
+"""Words in the errors of `Array.numpy` and the older interface's `np.load` for compressed data."""
 
 _SESSION_COUNTER = count()
 _NOTHING_HELD: dict[str, bytes] = {}
@@ -50,8 +56,8 @@ class EncodedRequest:
 
     Attributes:
         message: the message as it is sent.
-        content: its content before the compression.
-        arrays: its arrays, in the order of `list_arrays`.
+        content: the message's content before the compression.
+        arrays: the message's arrays, in the order of `list_arrays`.
         held: the versions that the node holds after this message, by their places.
         serial: the number of the message.
     """
@@ -94,7 +100,7 @@ class BitCount:
 
     @property
     def bits_per_coordinate(self) -> float:
-        """The mean so far; 0 if nothing was sent."""
+        """The mean number of bits per coordinate so far; 0 if nothing was sent."""
         return 8 * self.sent_bytes / max(self.coordinates, 1)
 
 
@@ -102,16 +108,17 @@ class ServerEnd:
     """Compresses each array of the messages for training and evaluation; see `NodeEnd`.
 
     Its steps are the coarse ones of `OneBit`. Nodes of releases up to 0.5.0 refuse their first
-    message, and get the flat format from then on. Those up to 0.7.0 refuse deflated texts, so a
-    repeated message has none, nor has any message after such a node's reply.
+    message, and get the flat format from then on. Nodes of releases up to 0.7.0 refuse deflated
+    texts, so a repeated message has none, nor has any message after such a node's reply.
 
     Args:
-        plain_nodes: the ids of the nodes whose messages stay as they are; it may change.
+        plain_nodes: the ids of the nodes whose messages stay as they are; the collection may change
+            later.
         exact_arrays: the arrays that are never rounded.
 
     Attributes:
         down: counts the arrays of requests, without those in the flat format.
-        up: counts those of the replies.
+        up: counts the arrays of the replies.
         rounds: what was learnt from the replies.
         exact_arrays: the result of `parse_exact_arrays`.
         is_reported: whether the user has been told of all replies so far.

@@ -22,7 +22,7 @@ MAX_EXACT_SIZE = 1024
 """Arrays up to this size are not rounded: they cost little, and their values differ in scale."""
 
 MAX_EXACT_VECTOR_SIZE = 2048
-"""The same for vectors, which are mostly biases, or the statistics of a normalization."""
+"""Vectors up to this size are not rounded: most are biases, or a normalization's statistics."""
 
 MIN_SLICE_SIZE = 8
 """Fewer values than this say too little about the scale of a row or a column."""
@@ -30,7 +30,11 @@ MIN_SLICE_SIZE = 8
 MAX_HALVINGS = 40
 
 SKIPPED_HALVINGS_OF_CHANGES = 2
-"""The rows of a gradient differ much more than those of a model, and its errors are fed back."""
+"""The rows and columns of a reply that has no base, as a gradient, get so many fewer halvings.
+
+The rows of a gradient differ much more than the rows of a model, and a gradient's errors are fed
+back.
+"""
 
 MIN_RELATIVE_STEP = 2.0**-16
 """The smallest step, relative to the spread of the values. A smaller change is no change."""
@@ -63,7 +67,7 @@ class Steps:
     Attributes:
         step: the largest step.
         rows: uint8, the halvings along the first axis of `fold_shape`.
-        columns: uint8, those along its last axis.
+        columns: uint8, the halvings along the last axis of `fold_shape`.
     """
 
     step: float
@@ -71,7 +75,7 @@ class Steps:
     columns: NDArray[np.uint8]
 
     def expand(self, dtype: np.dtype[np.floating]) -> Floats:
-        """Return the steps in a shape that broadcasts to that of `fold_shape`."""
+        """Return the steps in a shape that broadcasts to the result of `fold_shape`."""
         rows, columns = (
             np.ldexp(self.step, -(halvings if halvings.any() else halvings[:1]).astype(np.int32))
             .clip(min=MIN_STEP)
@@ -114,7 +118,7 @@ def fold_shape(shape: tuple[int, ...]) -> tuple[int, int, int]:
 
 @dataclass(frozen=True)
 class Scale:
-    """How far apart an array's values are. This can only make a step finer.
+    """How far apart an array's values are. The scale can only make a step finer.
 
     Attributes:
         spread: the standard deviation within a typical row or column, or less if the values form

@@ -43,7 +43,7 @@ def omit_unchanged_arrays(reply: Message, sent: Mapping[str, Array]) -> None:
 def restore_unchanged_arrays(reply: Message, sent: Mapping[str, Array]) -> None:
     """Replace the placeholders of `omit_unchanged_arrays` in a reply by the arrays in `sent`.
 
-    Those beyond `compute_reply_limit` stay empty, so a short reply cannot fill the memory.
+    Placeholders beyond `compute_reply_limit` stay empty, so a short reply cannot fill the memory.
     """
     room = compute_reply_limit(sent.values())
     for record in reply.content.array_records.values() if reply.has_content() else ():

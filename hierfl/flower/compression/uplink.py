@@ -1,4 +1,4 @@
-"""The rule for one array on its way from a node.
+"""How a node rounds and encodes one array of its reply, and how an edge averages such updates.
 
 The node rounds the array's difference from an array that it has received, or the array itself, and
 adds the rounding error to its next reply (error feedback, Karimireddy et al. 2019, arXiv
@@ -41,16 +41,19 @@ STEP_PER_CHANGE = 4.0
 """The largest step, relative to the root mean square of the difference."""
 
 FIRST_STEP_PER_CHANGE = 1.0
-"""The same as long as the server has set no limit, and for the mean of an edge."""
+"""Replaces `STEP_PER_CHANGE` as long as the server has set no limit, and for an edge's mean."""
 
 MAX_RELATIVE_STEP = 3 / 4
 """The largest step, relative to the spread of the values."""
 
 FIRST_RELATIVE_STEP = 1 / 4
-"""The same as long as the server has set no limit."""
+"""Replaces `MAX_RELATIVE_STEP` as long as the server has set no limit."""
 
 MAX_ERROR_PER_CHANGE = 4.0
-"""A larger earlier error is dropped, or one wild reply would spoil those after it."""
+"""The largest earlier error that is fed back, relative to the root mean square of the difference.
+
+A larger error is dropped, or one wild reply would spoil the replies after it.
+"""
 
 NO_BASE = -1
 
@@ -59,9 +62,10 @@ class UpdateKind(NamedTuple):
     """What the levels of an update mean. Updates of one kind can be averaged.
 
     Attributes:
-        base: the position of the request's array from which they are the difference, or `NO_BASE`.
-        adds_to_exact: whether the receiver adds them to its own exact array, and not to the rounded
-            one that it has sent. Only nodes of release 0.6.0 ask for the latter.
+        base: the position of the request's array from which the levels are the difference, or
+            `NO_BASE`.
+        adds_to_exact: whether the receiver adds the difference to its own exact array, and not to
+            the rounded array that it has sent. Only nodes of release 0.6.0 ask for the latter.
         is_non_negative: whether the array has no value below zero.
     """
 
@@ -77,10 +81,11 @@ class RoundedUpdate:
     Attributes:
         kind: the meaning of the levels.
         levels: the difference in steps, in the array's shape.
-        steps: the steps.
+        steps: the step to which each value is rounded.
         zeroed: bool, in the array's shape: the values that have become zero; None: none has.
-        least: the array's least value. Release 0.6.0 neither sends nor reads this and what follows.
-        greatest: its greatest value.
+        least: the array's least value. Release 0.6.0 neither sends nor reads `least`, `greatest`
+            and `error`.
+        greatest: the array's greatest value.
         error: the root mean square of the rounding error.
     """
 
@@ -138,10 +143,10 @@ class Difference:
     Attributes:
         values: the array, in at least float32.
         base: the received array; None: zero.
-        change: the array minus that.
+        change: the array minus the base.
         is_kept: bool, the values that are not zero; None: all, or there is no base.
-        distance: the root mean square of the change of these.
-        scale: that of the array.
+        distance: the root mean square of the change of the kept values.
+        scale: the scale of the array's values.
     """
 
     values: Floats
@@ -186,8 +191,8 @@ def round_update(
         base: a received array of the same shape; it is used if it is nearer than zero is.
         position: the position of `base` among the request's arrays.
         error: the error of the last reply, if there is one.
-        max_step: the server's limit. None: the server has not seen this array yet. It then has a
-            history only if it is nearer to `base` than its values are to each other.
+        max_step: the server's limit. None: the server has not seen this array yet. The array is
+            then rounded only if it is nearer to `base` than its values are to each other.
     """
     if (difference := Difference.measure(values, base)) is None:
         return None
@@ -275,7 +280,7 @@ def average_updates(
     if not math.isfinite(distance):
         return None
     wanted = _add_error(mean, distance, error)
-    # The error of a mean is not averaged out by those of other nodes, so its step is finer.
+    # The error of a mean is not averaged out by other nodes' errors, so its step is finer.
     finer = min(steps.step / 2, FIRST_STEP_PER_CHANGE * compute_rms(wanted) or math.inf)
     if (found := _find_levels(wanted, replace(steps, step=max(finer, 2 * MIN_STEP)))) is None:
         return None

@@ -32,7 +32,7 @@ def describe_edge_work(averages: bool) -> str:
 
 
 class ReplyAverager:
-    """Averages an edge's replies, and adds the rounding error of a mean to the next one."""
+    """Averages an edge's replies, and adds the rounding error of a mean to the next mean."""
 
     def __init__(self) -> None:
         self._errors: dict[Hashable, Floats] = {}
@@ -43,8 +43,9 @@ class ReplyAverager:
     ) -> None:
         """Replace the floating-point arrays of trained models by their weighted mean, in place.
 
-        If the replies differ in their arrays or lack a weight, they are left to the strategy. So
-        are integers, which Flower's strategies round in different ways, and the flat format.
+        If the replies differ in their arrays or lack a weight, they are left to the strategy.
+        Arrays of integers, which Flower's strategies round in different ways, and replies in the
+        flat format are not averaged either.
         """
         contents = _select_trained_contents(replies)
         if len(contents) < 2 or any(len(content.array_records) != 1 for content in contents):

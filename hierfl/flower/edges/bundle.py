@@ -62,7 +62,7 @@ def unpack_requests(bundle: RecordDict) -> list[Message]:
 
 
 def unpack_replies(bundle: RecordDict) -> dict[int, Message]:
-    """Return the replies of `pack_replies`. They share no record, since strategies change these.
+    """Return the replies of `pack_replies`. No two share a record: strategies change records.
 
     Raises:
         PayloadError: if the bundle is malformed.
@@ -126,8 +126,8 @@ class _BundleWriter:
     """Collects the messages of one bundle.
 
     Args:
-        direction: begins the keys of the arrays. Those of a reply must differ from those of its
-            request, or `restore_unchanged_arrays` would confuse them.
+        direction: begins the keys of the arrays. The keys of a reply must differ from the keys of
+            its request, or `restore_unchanged_arrays` would confuse them.
     """
 
     def __init__(self, direction: str) -> None:

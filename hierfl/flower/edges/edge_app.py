@@ -64,7 +64,7 @@ class CloudInstruction:
         config_key: the name of the record with the configuration, in which strategies of Flower put
             `server-round`.
         server_round: the cloud's round, from 1.
-        is_older: whether it is a `FitIns` or an `EvaluateIns` of Flower's older interface.
+        is_older: whether the message is a `FitIns` or an `EvaluateIns` of Flower's older interface.
 
     Raises:
         RunFailed: if the message has no model.
@@ -121,7 +121,7 @@ class EdgeClientApp(ClientApp):
         rounds: rounds of the strategy per round of the cloud.
         timeout: seconds after which a round is closed if there is a quorum.
         drops_invalid_replies: whether replies that FedAvg cannot aggregate are dropped; else only
-            damaged ones are.
+            damaged replies are dropped.
         report_fault: receives a line for each device whose reply is missing or dropped.
         on_round: called after each round of the strategy with the cloud's round, the round within
             it, both from 1, and the number of replies.
@@ -131,7 +131,8 @@ class EdgeClientApp(ClientApp):
         min_replies: the fewest models with which a round counts, if as many devices were asked.
         hold_nodes: a context that yields the number of devices, which does not fall within it.
         name_prefix: comes before the id of a node that has no name in the grid.
-        keeps_config: whether devices get the cloud's `server-round`, or none, instead.
+        keeps_config: whether devices get the cloud's `server-round`, or no such key if the cloud
+            has sent none, instead of the edge's own round number.
 
     Attributes:
         faults: device -> why its last reply is missing or was dropped.
@@ -289,7 +290,7 @@ class EdgeClientApp(ClientApp):
 
     @contextmanager
     def _adopt_topology_minimum(self) -> Iterator[None]:
-        """Let the strategy go on with the devices that are there, once the minimum is."""
+        """Within the block, let the topology's minimum of devices suffice for the strategy."""
         if self.hold_nodes is None:
             yield
             return

@@ -1,4 +1,9 @@
-"""What a strategy does not aggregate: an edge passes it on if all replies agree, or names it."""
+"""Handles the records and metrics in devices' replies that an edge's strategy does not aggregate.
+
+An edge with a strategy sends one reply for all its devices, so such values could be lost in
+silence. The edge passes a value on if all replies agree on it. Otherwise the edge sends the value's
+name, so that the server can warn the user.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from hierfl.errors import sanitize_peer_message
 
 LEFT_OUT_KEY = "hierfl.left_out"
-"""The ConfigRecord of an edge's reply with the `names` of what its devices' replies had besides."""
+"""The ConfigRecord of an edge's reply with the `names` of the values that the edge has left out."""
 
 
 def merge_further_values(

@@ -20,8 +20,8 @@ from hierfl.flower.strategy_checks import get_weight_key, unwrap_strategy
 NODE_METRICS_KEY = "hierfl.metrics"
 """The record with which the cloud asks for the nodes' metrics, and an edge returns them.
 
-The request says whether they are `wanted`, and which metric is the `weight` of a node's reply.
-Every message of a strategy has it.
+The request says whether the metrics are `wanted`, and which metric is the `weight` of a node's
+reply. Every message of a strategy has this record.
 """
 
 AGGREGATOR_ATTRIBUTES = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn")

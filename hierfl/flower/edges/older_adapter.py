@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 
 class OlderStrategyAdapter(FedAvg):
-    """A strategy of the Message API whose sampling and aggregation are those of an older one.
+    """A strategy of the Message API that lets an older strategy sample and aggregate.
 
     Clients get the parent's config, in which the strategy's own keys replace equal ones. Metrics
     that the strategy does not aggregate are weighted means.

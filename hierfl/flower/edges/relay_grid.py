@@ -100,7 +100,7 @@ class RelayGrid(GridWrapper):
             return []
         return self._pushed.add(messages, self._start_exchange(messages, None, pushed=True))
 
-    def pull_messages(  # type: ignore[override]  # the first name is that of Flower 1.43
+    def pull_messages(  # type: ignore[override]  # Flower 1.43 uses the first name
         self,
         reply_to_message_ids: Iterable[str] | None = None,
         *,
@@ -209,7 +209,7 @@ class _RelayedExchange:
 
 
 def _split_answer(answer: Message, sent: Message, requests: list[Message]) -> Iterator[Message]:
-    """Yield the replies in a child's answer; an edge's own error is that of all its devices."""
+    """Yield the replies in a child's answer; an edge's own error counts for all its devices."""
     replies = dict.fromkeys(range(len(requests)), answer)
     if answer.has_content() and bundle.is_bundle(sent):
         try:

@@ -66,7 +66,8 @@ def find_invalid_replies(
 def find_damaged_replies(replies: Sequence[Message], sent: ArrayRecord) -> dict[int, str]:
     """Return node id -> problem, for replies in which a NumPy array of the model has no numbers.
 
-    If all have one, none is returned: that is a format for the user's own strategy.
+    If all replies have such an array, the result is empty: the arrays then have a format for the
+    user's own strategy.
     """
     found = {}
     for reply in replies:

@@ -8,13 +8,13 @@ SECURE_AGGREGATION_KEY = "secaggplus_configs"
 """The record of Flower's SecAgg and SecAgg+, whose mods need the plain arrays."""
 
 SECURE_AGGREGATION_STAGES = 4
-"""The batches of messages in one of their rounds."""
+"""The batches of messages in one round of SecAgg or SecAgg+."""
 
 CLIPPING_NORM_KEY = "clipping_norm"
 """The key with which Flower's differential privacy tells nodes to clip their updates."""
 
 CLIPPING_KEYS = frozenset({CLIPPING_NORM_KEY, "dpfedavg_clip_norm"})
-"""That key, and the one of Flower's older strategies `DPFedAvg...`."""
+"""`CLIPPING_NORM_KEY`, and the corresponding key of Flower's older strategies `DPFedAvg...`."""
 
 STRATEGY_PRIVACY = "the strategy's differential privacy"
 

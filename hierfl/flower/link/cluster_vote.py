@@ -1,6 +1,6 @@
 """A vote among the nodes of a Flower app that work on the same batch of train messages.
 
-It is a collective operation, like an all-reduce: a node's optimizer sends a ballot, and blocks
+A vote is a collective operation, like an all-reduce: a node's optimizer sends a ballot, and blocks
 until the parent has a ballot of each node. A node's first ballot is empty, and only asks to join,
 so that nothing of its data leaves it before the parent has agreed.
 
@@ -37,11 +37,12 @@ class TensorBallot(NamedTuple):
 class BallotTally(Protocol):
     """Turns the ballots of one optimizer into decisions.
 
-    Both have a payload for each tensor, which is empty if the tensor has no gradient.
+    A ballot and a decision each have a payload for each tensor, which is empty if the tensor has no
+    gradient.
 
     Attributes:
         advice_on_tensors: the remedy if the nodes' tensors differ.
-        advice_on_weights: the consequence and the remedy if they begin with different weights.
+        advice_on_weights: the consequence and the remedy if the nodes begin with different weights.
     """
 
     advice_on_tensors: str
@@ -221,7 +222,7 @@ class ClusterVote:
     # -- several optimizers ----------------------------------------------------------------------
 
     def _add_optimizer(self, name: str, ballot: pb.OptimizerBallot) -> None:
-        """Match a node's new optimizer with one of the others: by tensors, weights and order."""
+        """Match a node's new optimizer with another node's, by tensors, weights and order."""
         if (name, ballot.number) in self._by_number:
             raise PayloadError("a second description of an optimizer")
         if ballot.number >= MAX_OPTIMIZERS:
@@ -250,8 +251,8 @@ class ClusterVote:
         """Return the optimizer that steps next, while the ballots of the others keep waiting.
 
         Nodes are at different optimizers if one has skipped a step, or has had a shorter epoch. If
-        all went on, they could miss each other for good. So the one that has stepped most recently
-        goes on, until its nodes arrive at that of the others.
+        all went on, they could miss each other for good. So the optimizer that has stepped most
+        recently goes on, until its nodes arrive at the optimizer where the other nodes wait.
 
         If no node has both of two optimizers, either the models differ, or `GradScaler` has skipped
         a node's very first step. One step of each shows which.

@@ -3,7 +3,7 @@
 Each batch of train messages opens a `ClusterVote`. A node leaves it in one of four ways:
 
 - It replies, with a result or an error.
-- It says so, since it only watches this message, or has cast its last ballot.
+- It sends a departure, since it only watches this message, or has cast its last ballot.
 - Its stream ends. It then gets its message again, and starts over with the weights of the round's
   start. So it joins a new vote, with the other nodes that were lost.
 - It is late. It is told so at its next step, and trains on alone.
@@ -60,13 +60,13 @@ class _Batch:
         vote: the vote.
         deadline: when the sender of the messages stops waiting for their replies.
         gathers_until: until when further messages may be added.
-        seats: those of the members, by name.
+        seats: the seats of the vote's members, by name.
         waits_since: when the open step got its first ballot.
         reminded_at: when the log has last named the missing nodes.
         is_counting: whether a decision is being computed.
         has_timer: whether a look at the missing nodes is planned.
         retry: the vote of the nodes that were lost from this one.
-        departures: those of the members that have left by saying so.
+        departures: the departures that members have sent when they left the vote.
     """
 
     vote: ClusterVote
@@ -87,13 +87,14 @@ class _Seat:
 
     Attributes:
         child: the child.
-        name: its name in the vote.
-        batch: its vote; None: it is in none.
-        ticket: what its next ballot must repeat; None while it may send none.
-        cast_at: when its last ballot has arrived.
-        notice: a warning that it gets with its next answer.
-        counts: its votes so far.
-        departures: how often it has said on this stream that it leaves.
+        name: the child's name in the vote.
+        batch: the child's vote; None: the child is in no vote.
+        ticket: the number that the child's next ballot must repeat; None while the child may send
+            no ballot.
+        cast_at: when the child's last ballot has arrived.
+        notice: a warning that the child gets with its next answer.
+        counts: the child's votes so far.
+        departures: how often the child has said on this stream that it leaves.
     """
 
     child: ChildRecord
@@ -118,7 +119,7 @@ class VoteExchange:
     Attributes:
         step_timeout: the seconds for which a step waits for a node that the round can do without,
             or that is not connected when the vote begins.
-        round_timeout: the seconds for which it waits for any other node.
+        round_timeout: the seconds for which a step waits for any other node.
         per_model_strategy: the name of a strategy that votes would bypass; "" if there is none.
         ledger: counts the votes, and collects their warnings.
         float32_ledger: counts the bytes that the same gradients would have in float32.
@@ -163,8 +164,8 @@ class VoteExchange:
         """Let the receivers of some train messages vote together; call this before sending them.
 
         Args:
-            messages: the receiver and the id of each. Second messages to the same children are a
-                second batch.
+            messages: the receiver and the id of each message. Second messages to the same children
+                are a second batch.
             round_: the app's round; None: the messages do not say.
             timeout: the seconds for which the sender waits for the replies.
             gather_s: messages to other children within this time belong to the same batch.

@@ -12,7 +12,7 @@ from enum import StrEnum
 from hierfl.link import link_pb2 as pb
 
 MIN_ROUNDED_STEPS = 6
-"""With fewer steps in a round, the rounding error of the last one costs about a point or more."""
+"""With fewer steps in a round, the rounding error of the last step costs about a point or more."""
 
 MAX_MISPLACED_WEIGHT = 0.1
 """The total variation distance between the nodes' shares of the steps and of the examples."""

@@ -20,7 +20,10 @@ from hierfl.link.roster import ChildRecord, ExclusionLevel
 
 
 class VotingGrid(LinkGrid):
-    """Tells a `VoteExchange` what happens on the streams. A subclass adds the arithmetic."""
+    """A `LinkGrid` that passes its children's ballots, replies and losses to a `VoteExchange`.
+
+    A subclass adds the arithmetic of the votes, in `make_tally`.
+    """
 
     holds_votes = True
 

@@ -19,7 +19,7 @@ class EdgeTraffic:
     """The bytes of one run at an edge, without the headers of TLS, TCP and IP. Not thread-safe.
 
     An edge that shows a server each client has its wide links below it, if edges connect to it.
-    The wide link of any other edge is that to its server.
+    The wide link of any other edge is the link to its server.
 
     Attributes:
         server_link: counts the link to the server; give it to the `ParentConnector`.

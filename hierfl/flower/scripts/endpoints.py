@@ -32,7 +32,8 @@ MAX_DIAL_DELAY_S = 10.0
 MAX_OUTAGE_S = 240.0
 """Seconds without a network through which a client or an edge keeps its connection.
 
-A new connection would cost it the round. Flower's server waits about as long for a silent client.
+A new connection would cost the client or the edge its round. Flower's server waits about as long
+for a silent client.
 """
 
 
@@ -59,7 +60,10 @@ def _parse_address(address: str) -> tuple[str, int]:
 def make_server_tls(
     address: str, pair: tuple[bytes, bytes] | None
 ) -> grpc.ServerCredentials | None:
-    """Return TLS for a certificate and its key, both PEM; without, warn unless on loopback."""
+    """Return TLS for a certificate and its key, both PEM; without them, None.
+
+    Without a certificate, a warning is logged unless the address is a loopback address.
+    """
     _parse_address(address)
     if pair is not None:
         certificate, key = pair

@@ -61,7 +61,7 @@ def parse_caller(name: str) -> Caller | None:
 
 
 def draw_node_id() -> int:
-    """Return an id that no other node has. It needs no seed: scripts often share theirs."""
+    """Return an id that no other node has. No seed is used: scripts often share one."""
     return secrets.randbits(62)
 
 
@@ -174,7 +174,7 @@ class OpenGrid(RelayGrid):
         self.dispatcher.push(relayed, TTL_SHARE * ttl)
         return [message.metadata.message_id for message in messages]
 
-    def pull_messages(  # type: ignore[override]  # the first name is that of Flower 1.43
+    def pull_messages(  # type: ignore[override]  # Flower 1.43 uses the first name
         self,
         reply_to_message_ids: Iterable[str] | None = None,
         *,

@@ -48,7 +48,7 @@ def make_server(server: Any, config: Any, strategy: Any, client_manager: Any) ->
 
 
 class _DismissibleProxy(ScriptClientProxy):
-    """A proxy whose `reconnect` takes the client out of the rounds, as that of `start_server` does.
+    """A proxy whose `reconnect` takes the client out of the rounds, as in `start_server`.
 
     Attributes:
         on_dismissed: gets the node id, and the seconds for which the client is sent away.
@@ -68,7 +68,7 @@ class ScriptRounds:
         grid: the clients.
         server: Flower's `Server`.
         compress: whether models are compressed with bounded errors.
-        one_bit: whether they are compressed coarsely instead.
+        one_bit: whether models are compressed coarsely instead.
         average_at_edges: whether edges average even if the strategy is not known to allow it.
         exact_arrays: the result of `parse_exact_arrays`.
         is_simulated: whether a client's node id is also its `partition_id`.

@@ -19,7 +19,9 @@ FORCED_EXIT_DELAY_S = 7.0
 
 @contextmanager
 def close_when_stopped(link: LinkGrid) -> Iterator[None]:
-    """Close a server's link after the block; if it was stopped on purpose, as after a whole run.
+    """Close a server's link after the block, also if the server is stopped by a signal or an exit.
+
+    After SystemExit or KeyboardInterrupt, the link is closed as after a whole run.
 
     Within the block, SIGTERM raises SystemExit, unless the script has its own handler. Without a
     handler, the first process of a container would ignore that signal.

@@ -1,6 +1,6 @@
 """An edge without a run: it waits for its server, and the edges below it wait at it.
 
-They hold one call open, as the nodes of a topology do between runs; see `RunWaiter`.
+A waiting edge holds one call open, as the nodes of a topology do between runs; see `RunWaiter`.
 """
 
 from __future__ import annotations

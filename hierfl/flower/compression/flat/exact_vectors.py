@@ -2,7 +2,8 @@
 
 A compressed variance can become negative, and the model then predicts NaN. Arrays often have no
 names, so the rule looks at the first model: a vector without negative values that is not all zero
-may be a variance, and each vector of its length may be its mean. The largest array is never one.
+may be a variance, and each vector of its length may be its mean. The largest array never counts as
+such a vector.
 
 These vectors stay in the compressed payload, too, so that nodes of earlier releases can read it.
 """

@@ -15,7 +15,7 @@ from hierfl.flower.compression.arrays import NUMPY_STYPE
 
 
 def list_fractions(arrays: ArrayRecord, cast: ArrayRecord) -> dict[str, Any]:
-    """Return the keys for those `arrays` that differ from their cast copies; {} if none does."""
+    """Return the record's entries for the arrays that a cast to integers has changed, or {}."""
     names = [
         name
         for name, cast_array in cast.items()
@@ -28,7 +28,7 @@ def list_fractions(arrays: ArrayRecord, cast: ArrayRecord) -> dict[str, Any]:
 
 
 def restore_fractions(arrays: ArrayRecord, record: Any) -> ArrayRecord:
-    """Put the arrays of `list_fractions` from a record into `arrays`, and return these.
+    """Put the arrays of `list_fractions` from a record into `arrays`, and return `arrays`.
 
     Raises:
         ValueError: if the record is malformed.

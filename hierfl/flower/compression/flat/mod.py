@@ -60,11 +60,11 @@ def run_flat_mod(message: Message, context: Context, call_next: ClientAppHandler
     weights, a finer codec is used, and the residual is left unchanged.
 
     Some apps return a change or a gradient, as in SCAFFOLD. Arrays that are nearer to zero than to
-    the received model count as one, and are u themselves.
+    the received model count as such a change, and are u themselves.
 
-    The codec is that of `OneBit`. `context.state` stores the reference (the received model) and the
-    residual, float32[d] each, and the reference's last change, int8[d]. Messages of a ServerApp
-    without `OneBit` are not changed.
+    The ServerApp's `OneBit` chooses the codec. `context.state` stores the reference (the received
+    model) and the residual, float32[d] each, and the reference's last change, int8[d]. Messages of
+    a ServerApp without `OneBit` are not changed.
     """
     downlink = DownlinkRecord.from_content(message.content)
     if downlink is None:

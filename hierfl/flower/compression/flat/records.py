@@ -19,7 +19,7 @@ from hierfl.numerics.buffers import Vector
 from hierfl.numerics.layout import Layout
 
 EXACT_VECTORS_KEY = "exact"
-"""The key of the uncompressed vectors in that record, in both directions."""
+"""The key of the uncompressed vectors in the compression's ConfigRecord, in both directions."""
 
 IS_CHANGE_KEY = "is_change"
 """The flag of a reply whose arrays are a change or a gradient, and not a model."""
@@ -75,7 +75,7 @@ def is_codec_error_too_large(
         error: the change minus the decoded change.
         change: the change; tensors whose change is zero are ignored.
         weights: the model.
-        layout: the layout of all three.
+        layout: the layout of `error`, `change` and `weights`.
     """
     moved = [tensor for tensor in layout.slices if change[tensor].any()]
     squares = [sum(float(x[tensor] @ x[tensor]) for tensor in moved) for x in (error, weights)]
@@ -100,13 +100,13 @@ class DownlinkRecord:
         whole: whether the message has the reference itself.
         last: from servers up to 0.4.0, if `whole`, the last change; see `PredictiveCodec`.
         checksum: the checksum of the reference at `version`.
-        codecs: the codec of replies and that of changes, a list in JSON.
+        codecs: the codec of replies and the codec of changes, a list in JSON.
         early: whether the reply should be encoded by `EARLY_ROUNDS_CODEC`.
         numbers: the number of coordinates that the changes encode; 0 if there are no changes.
         finest: whether the server can decode replies in `HIGH_PRECISION_CODEC`, and restores
             unchanged arrays.
         exact_names: the vectors that are also sent as float32; see `exact_vectors.py`.
-        exact: their values. Releases up to 0.4.0 ignore both keys.
+        exact: the values of the vectors in `exact_names`. Releases up to 0.4.0 ignore both keys.
         snapshot: the model to which `changes` apply, see `SnapshotCodec`; b"": the node's own.
         schema: with a snapshot, `ArrayRecordSchema.to_json`. Nodes up to 0.4.0 ignore both keys,
             and ask for the whole model.
