@@ -14,12 +14,12 @@ from hierfl.tables.cells import is_missing, parse_number_any_decimal
 from hierfl.tables.dialect import find_column_positions
 
 NORMAL_LABELS = ("0", "false", "no", "none", "normal", "ok", "good", "healthy", "benign")
-"""The labels of normal rows, unless `csv.normal_labels` has others."""
+"""The labels of normal rows, unless `csv.normal_labels` lists other labels."""
 
 ANOMALY_NAME_PATTERN = re.compile(
     r"anomal|abnormal|outlier|attack|(?<!de)fault|failure|defect|alarm", re.IGNORECASE
 )
-"""Is found in the usual names of such a column."""
+"""Matches a part of the usual names of a column that marks anomalies."""
 
 
 def locate_anomaly_label(settings: Csv, names: Sequence[str]) -> list[int]:
@@ -29,7 +29,7 @@ def locate_anomaly_label(settings: Csv, names: Sequence[str]) -> list[int]:
 
 
 def parse_anomaly_labels(cells: Sequence[str], settings: Csv) -> Array:
-    """Return 0 for each normal label, 1 for any other, and NaN for a missing one; float32 [n].
+    """Return 0 for each normal label, 1 for other labels, and NaN if missing; float32 [n].
 
     >>> parse_anomaly_labels(["0,0", " Normal", "leak", "2", ""], Csv()).tolist()
     [0.0, 0.0, 1.0, 1.0, nan]

@@ -35,7 +35,7 @@ _PANDAS_INDEX_PATTERN = re.compile(r"__index_level_\d+__")
 
 
 def is_parquet(start: bytes) -> bool:
-    """Return whether a file's first bytes are those of Parquet, and not a column named PAR1."""
+    """Return whether a file begins with Parquet's signature, and not with a column named PAR1."""
     return re.match(rb"PAR1[\x00-\x08\x15\x19]", start) is not None
 
 
@@ -102,7 +102,7 @@ class ParquetSource(TableSource):
 
     @contextmanager
     def _open_file(self) -> Iterator[Any]:
-        """Yield the `ParquetFile`; within the block, pyarrow's errors mean that it is damaged."""
+        """Yield the `ParquetFile`; within the block, pyarrow's errors mean a damaged file."""
         parquet = import_module("pyarrow.parquet")
         with self._path.open("rb") as stream:
             try:
@@ -181,7 +181,7 @@ class WorkbookSource(TableSource):
 
     Args:
         path: the file.
-        sheet: the name of the sheet; None: the first visible one that has cells.
+        sheet: the name of the sheet; None: the first visible sheet that has cells.
         has_former_rules: whether hidden sheets count as visible.
 
     Raises:
@@ -199,9 +199,9 @@ class WorkbookSource(TableSource):
             with path.open("rb") as stream:
                 workbook = calamine.CalamineWorkbook.from_filelike(stream)
             visible = [
-                one.name
-                for one in workbook.sheets_metadata
-                if has_former_rules or one.visible == calamine.SheetVisibleEnum.Visible
+                metadata.name
+                for metadata in workbook.sheets_metadata
+                if has_former_rules or metadata.visible == calamine.SheetVisibleEnum.Visible
             ]
             cells = _load_sheet(workbook, path, sheet, visible)
         except (calamine.CalamineError, zipfile.BadZipFile, zlib.error, EOFError) as error:
@@ -219,7 +219,7 @@ class WorkbookSource(TableSource):
 
 
 def _load_sheet(workbook: Any, path: Path, name: str | None, visible: list[str]) -> Any:
-    """Return the sheet with a name, or else the first of the `visible` ones that has cells."""
+    """Return the sheet with a name, or else the first `visible` sheet that has cells."""
     names = workbook.sheet_names
     if name is not None and name not in names:
         raise UnreadableTableError(

@@ -171,7 +171,7 @@ def is_number_or_time(cell: str) -> bool:
 
 
 def is_word_column(cells: Sequence[str]) -> bool | None:
-    """Return whether a column has words: no number, date or time; None if all are missing.
+    """Return whether a column has words and no number, date or time; None if it has no values.
 
     >>> [is_word_column(cells) for cells in (["wet", "", "20-24"], ["wet", "21"], ["", "-"])]
     [True, False, None]
@@ -231,7 +231,7 @@ def parse_category(cell: str) -> str | None:
 
 
 def find_na_codes(cells: Sequence[str]) -> list[str]:
-    """Return ["NA"] if the other cells are two-letter codes, so that NA is one, too; else [].
+    """Return ["NA"] if the other cells are two-letter codes, so that NA is a code too; else [].
 
     >>> find_na_codes(["EU", "NA", ""]), find_na_codes(["wet", "NA"]), find_na_codes(["NA"])
     (['NA'], [], [])

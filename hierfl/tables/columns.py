@@ -71,7 +71,7 @@ class CategoryEncoder(dict[str | None, float]):
 
     def sort_and_renumber(self, parts: Sequence[Array]) -> list[str]:
         """Return the categories used in index arrays, sorted; renumber the arrays in place."""
-        used = {int(one) for part in parts for one in np.unique(part[~np.isnan(part)])}
+        used = {int(index) for part in parts for index in np.unique(part[~np.isnan(part)])}
         order = sorted(used, key=self.names.__getitem__)
         new_numbers = np.zeros(len(self.names))
         new_numbers[order] = range(len(order))
@@ -91,7 +91,7 @@ class TextIndexer(CategoryEncoder):
 
     def decode_texts(self, numbers: Array) -> list[str]:
         """Return the text for each index; "" for NaN."""
-        return ["" if np.isnan(one) else self.names[int(one)] for one in numbers.tolist()]
+        return ["" if np.isnan(index) else self.names[int(index)] for index in numbers.tolist()]
 
 
 @dataclass(frozen=True)
@@ -115,14 +115,14 @@ class TableColumns:
         return cls(facts.sources, dict(enumerate(last, len(facts.sources) - len(last))))
 
     def convert_rows(self, rows: Array, source: TableColumns) -> Array:
-        """Return rows [n, f] of `source` with this order of the columns and of their categories."""
+        """Convert rows [n, f] from the columns and category indices of `source` to this table's."""
         if source is self:
             return rows
         places = [source.names.index(name) for name in self.names]
         rows = rows[:, places]
         for place, words in self.encoders.items():
             names = source.encoders[places[place]].names
-            cells = (None if np.isnan(one) else names[int(one)] for one in rows[:, place])
+            cells = (None if np.isnan(index) else names[int(index)] for index in rows[:, place])
             rows[:, place] = [words[cell] for cell in cells]
         return rows
 
@@ -175,7 +175,7 @@ class TableColumns:
         feature_names: list[str] = []
         for name in self.names:
             feature_names += (
-                [f"{name}={one}" for one in categories[name]] if name in categories else [name]
+                [f"{name}={word}" for word in categories[name]] if name in categories else [name]
             )
         return tuple(feature_names)
 

@@ -1,4 +1,10 @@
-"""Reads the rows of CSV files in blocks, and refuses rows that do not fit the detected dialect."""
+"""Reads the rows of CSV files in blocks, and refuses rows that do not fit the detected dialect.
+
+Real files have titles, footnotes, repeated headers, decimal commas, and lines that a power cut has
+torn. `CsvFile` detects the dialect from a sample of the first lines. Each block of lines is then
+parsed by NumPy, which is fast. If NumPy cannot parse a block, a careful parser takes over, which
+skips comments and notes, and names the line of a bad row.
+"""
 
 from __future__ import annotations
 
@@ -165,10 +171,10 @@ class CsvFile:
     Attributes:
         dialect: the file's layout.
         names: the column names, after the renames of `settings.columns`.
-        index: finds columns by these names.
+        index: finds the position of a column by its name in `names`.
         repeated: the names that several columns have.
         sample_cells: the cells of each column in the first rows.
-        default_decimal: the decimal sign of files like this one, if one is known.
+        default_decimal: the decimal sign of similar files; None if it is not known.
         has_decimal_commas: whether the user has confirmed that commas are decimal signs.
 
     Raises:
@@ -212,18 +218,20 @@ class CsvFile:
         self.index = ColumnIndex(self.names)
         self.repeated = {name for name, count in Counter(self.names).items() if count > 1}
         missing_texts = [
-            one if isinstance(one, str) else f"{one:.15g}" for one in settings.missing_values or ()
+            marker if isinstance(marker, str) else f"{marker:.15g}"
+            for marker in settings.missing_values or ()
         ]
         self._missing_texts = dict.fromkeys(
             [*missing_texts, *(NA_WORDS if settings.na == "missing" else ())], ""
         )
         self._missing_numbers = [
-            value for one in missing_texts if (value := parse_number(one)) is not None
+            value for text in missing_texts if (value := parse_number(text)) is not None
         ]
         self._header_signature = dialect.get_header_signature(lines)
         self._widths = len(self.names), dialect.width
         above = (
-            one.cells for one in parse_records(lines[: dialect.header_lines], dialect.separator)
+            record.cells
+            for record in parse_records(lines[: dialect.header_lines], dialect.separator)
         )
         self._header_records = [cells for cells in above if not all(map(is_data_cell, cells))]
         self._trailing_notes: list[CsvRecord] = []
@@ -293,7 +301,12 @@ class CsvFile:
     def read_cell(self, line: int, column: int) -> str:
         """Return the text in a column of the row that begins at line number `line`."""
         cells = next(
-            (one.cells for part in self._iter_record_chunks() for one in part if one.line == line),
+            (
+                record.cells
+                for part in self._iter_record_chunks()
+                for record in part
+                if record.line == line
+            ),
             [],
         )
         return "".join(cells[column : column + 1])
@@ -340,8 +353,10 @@ class CsvFile:
                 for number in torn.intersection(range(first, first + len(lines))):
                     lines[number - first] = "\n"
                     skipped.append(number)
-                skipped += [one.line for one in self._trailing_notes if one.line in torn]
-                self._trailing_notes = [one for one in self._trailing_notes if one.line not in torn]
+                skipped += [note.line for note in self._trailing_notes if note.line in torn]
+                self._trailing_notes = [
+                    note for note in self._trailing_notes if note.line not in torn
+                ]
                 block = self.parse_block(lines, first, columns, texts)
             if block.lines:
                 yield block
@@ -432,7 +447,10 @@ class CsvFile:
     def _try_parse_block(
         self, lines: Sequence[str], first: int, columns: TableColumns, texts: ColumnGroups
     ) -> CsvRowBlock | None:
-        """Return the rows in lines; None if one is damaged, and then they can be parsed again."""
+        """Return the rows in lines; None if a line is damaged.
+
+        After a failure, the file's state is as before, so that the lines can be parsed again.
+        """
         position = self._next_row_line, [*self._trailing_notes]
         try:
             return self.parse_block(lines, first, columns, texts)
@@ -598,7 +616,7 @@ class CsvFile:
         return has_one_cell and count_filled_cells(self.names) > 1 and not is_data_cell(cells[0])
 
     def _transpose_records(self, records: Sequence[CsvRecord]) -> list[Sequence[str]]:
-        """Return the cells of each column, with "" for those that `missing_values` names."""
+        """Return the cells of each column, with "" for the cells that `missing_values` names."""
         columns = zip_longest(self.names, *(record.cells for record in records), fillvalue="")
         return [self._blank_missing_values(cells[1:]) for cells in islice(columns, len(self.names))]
 
@@ -716,7 +734,7 @@ class CsvFile:
         """Return the records that are rows. Notes are left out as long as no row follows them.
 
         Args:
-            lines: the lines.
+            lines: consecutive lines below the header.
             first: the line number of the first line.
             numbers: the columns that must have numbers.
             used: how many columns, from the first on, a row must have.
@@ -759,7 +777,7 @@ class CsvFile:
 
     def _check_quotes(self, lines: Sequence[str], line: int, numbers: Set[int]) -> None:
         """Refuse a multi-line record that results from a stray quote and has swallowed rows."""
-        rows = [one.replace('"', "").strip().split(self.dialect.separator) for one in lines[:2]]
+        rows = [text.replace('"', "").strip().split(self.dialect.separator) for text in lines[:2]]
         are_rows = all(
             len(row) == len(self.names) > 1 and all(is_data_cell(row[i]) for i in numbers)
             for row in rows

@@ -28,10 +28,12 @@ def warn_about_total_row(path: Path, line: int, columns: TableColumns, rows: Arr
     """Warn if half of the numbers in a file's last row are sums or means of the rows above."""
     values = [column for _, column in _iter_numeric_columns(columns, rows) if len(rows) > 2]
     # A value that also occurs above is ignored: a constant column always equals its mean.
-    lasts = np.array([np.nan if one[-1] in one[:-1] else one[-1] for one in values])
-    sums = np.array([np.nansum(one[:-1], dtype=float) for one in values])
+    lasts = np.array([np.nan if column[-1] in column[:-1] else column[-1] for column in values])
+    sums = np.array([np.nansum(column[:-1], dtype=float) for column in values])
     # The latest of some timestamps is also close to their mean, but it is not between them.
-    is_between = np.array([(one < one[-1]).any() and (one > one[-1]).any() for one in values], bool)
+    is_between = np.array(
+        [(column < column[-1]).any() and (column > column[-1]).any() for column in values], bool
+    )
     matches = {
         "sums": np.isclose(lasts, sums, 1e-6, 0),
         "means": np.isclose(lasts * (len(rows) - 1), sums, 1e-6, 0) & is_between,
@@ -47,7 +49,9 @@ def warn_about_sentinel_values(path: Path, columns: TableColumns, rows: Array) -
     """Warn about outliers such as -999 that probably stand for a missing value."""
     for name, column in _iter_numeric_columns(columns, rows):
         isolated, others = split_off_isolated_values(column)
-        if listed := ", ".join(str(column.dtype.type(one)).removesuffix(".0") for one in isolated):
+        if listed := ", ".join(
+            str(column.dtype.type(number)).removesuffix(".0") for number in isolated
+        ):
             low, high = others[[0, -1]]
             warn_once_per_folder(
                 path,

@@ -66,7 +66,7 @@ class CsvDialect:
 
     Attributes:
         separator: the character between cells.
-        names: the names of the columns; "" for those without one.
+        names: the names of the columns; "" for a column without a name.
         header_lines: the number of lines above the rows.
         width: the usual number of cells in a row.
         peculiarities: descriptions of other unusual features, for the log.
@@ -164,7 +164,7 @@ def detect_dialect(
     Args:
         lines: the first lines of the file.
         default_separator: the separator that is preferred if several fit equally well.
-        wanted: the columns that the user has named; a line with all of them is the header.
+        wanted: the columns that the user has named; a line with all these names is the header.
         names: the column names to use if the file has no header.
     """
     # A first line such as `sep=;` names the separator for Excel. It is blanked, not removed, so
@@ -185,9 +185,10 @@ def detect_dialect(
 
 
 def count_wide_columns(lines: Sequence[str], min_chars: int) -> int:
-    """Return the columns of a table with very long lines, without a look at their cells; else 0.
+    """Count the columns of a table with very long lines, without examining the cells; else 0.
 
-    The first line above `min_chars` decides if it begins the file, or is as wide as the next one.
+    The first line that is longer than `min_chars` decides, provided that it begins the file or has
+    as many cells as the next line.
     """
     at = next((i for i, line in enumerate(lines) if len(line) > min_chars), None)
     if at is None:
@@ -421,7 +422,7 @@ class _SeparatorCandidate:
         return len(self.rows) - 1
 
     def _is_earlier_header(self, i: int, head: int) -> bool:
-        """Return whether record `i` is a header with other columns, as of an older firmware.
+        """Return whether record `i` is a header with other columns, such as an older firmware's.
 
         Such a header shares two names with record `head`, and has two rows of its width below it.
         """
@@ -455,7 +456,9 @@ class _SeparatorCandidate:
         )
 
     def _is_heading(self, i: int) -> bool:
-        """Return whether record `i` can be a header: no numbers, and texts above half of them.
+        """Return whether record `i` can be a header.
+
+        A header has no numbers, and has texts in at least half of the numeric columns.
 
         In a table of words only, a heading is a record with none of the words that recur below it.
         """
@@ -593,7 +596,7 @@ def detect_decimal_sign(
 
     Args:
         used: the cells of each numeric column that is read.
-        others: the cells of each other column; they count only if `used` is ambiguous.
+        others: the cells of each other column; these cells count only if `used` is ambiguous.
         separator: the separator between the table's cells.
         default_sign: the decimal sign of similar tables, which decides about numbers such as
             1.234; None if it is unknown.
@@ -662,7 +665,7 @@ def find_flagged_number(cells: Sequence[str], separator: str) -> str:
 
 
 def _suggests_decimal_point(column: _FormatExamples) -> bool:
-    """Return whether a column has numbers such as 1.234, but none such as 987."""
+    """Return whether a column has numbers such as 1.234, but no whole numbers such as 987."""
     return _NumberFormat.POINT_OR_GROUP in column and _NumberFormat.WHOLE not in column
 
 

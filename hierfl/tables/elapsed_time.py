@@ -29,11 +29,11 @@ MIN_RISING_SHARE = 0.9
 
 
 def measure_elapsed_step(names: Sequence[str], sample: SampleCells) -> float | None:
-    """Return the seconds between a table's first rows; None if no column tells them.
+    """Return the seconds between a table's first rows; None if no column shows this step.
 
-    A rising column tells them if it has times of day, or a name such as `time_ms` or `Time (s)`.
-    Without a unit in the name, fractions are seconds, and whole numbers tell nothing. Nor do
-    numbers that can be the serial days of a spreadsheet.
+    A rising column shows the step if the column has times of day, or a name such as `time_ms` or
+    `Time (s)`. Without a unit in the name, fractions are seconds, and whole numbers tell nothing.
+    Nor do numbers that can be the serial days of a spreadsheet.
 
     >>> measure_elapsed_step(["time_ms"], [["0", "20", "40", "60"]])
     0.02

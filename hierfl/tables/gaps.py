@@ -17,12 +17,12 @@ IN_LONG_GAP = -2
 
 
 def find_long_silences(is_missing: Array, series: Sequence[Array], max_gap: int) -> Array:
-    """Return which rows are missing, like the `max_gap` rows before them; bool [n].
+    """Return the rows that lack readings, as do the `max_gap` rows before them; bool [n].
 
     Later rows have no say, so a growing file gets the same result as a complete one.
 
     Args:
-        is_missing: bool [n].
+        is_missing: whether each row lacks readings, bool [n].
         series: the row indices of each series.
         max_gap: the number of rows that are bridged.
 

@@ -32,7 +32,7 @@ class GrowingCsvReader:
     An unreadable line is skipped with a warning, because the lines after it still count.
 
     The dialect is fixed once a row has been read with it, or after `MAX_TITLE_LINES` lines; until
-    then, all lines are parsed again with each new one. The decimal sign is fixed once a number
+    then, all lines are parsed again with each new line. The decimal sign is fixed once a number
     shows it.
 
     Args:

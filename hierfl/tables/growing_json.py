@@ -22,7 +22,7 @@ from hierfl.tables.table_source import TableSource, format_csv_rows
 log = logging.getLogger(__name__)
 
 MAX_WAITING_LINES = 10_000
-"""The number of lines that are kept until all features have occurred; earlier ones give no rows."""
+"""The number of lines that are kept until all features have occurred; older lines give no rows."""
 
 
 class _ArrivingRows(TableSource):
@@ -35,15 +35,15 @@ class _ArrivingRows(TableSource):
         self.names = tuple(names)
 
     def open_text(self) -> TextIO:
-        """Return no lines: `CsvFile` is given each of them once, when it has arrived."""
+        """Return no lines: `CsvFile` is given each line once, when the line has arrived."""
         return io.StringIO()
 
 
 class GrowingTableReader(GrowingCsvReader):
-    """Parses CSV or JSON Lines as their bytes arrive; the first lines show which of both it is.
+    """Parses CSV or JSON Lines as their bytes arrive; the first lines show the format.
 
-    The columns of JSON Lines are the keys that have occurred; they are fixed once the features of
-    the settings are among them. Until then, the rows are held back.
+    The columns of JSON Lines are the keys that have occurred. The columns are fixed once they
+    include all features of the settings. Until then, the rows are held back.
     """
 
     def __init__(

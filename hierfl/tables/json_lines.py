@@ -46,7 +46,7 @@ class InvalidLineError(ValueError):
 
 
 def is_json_lines(path: Path, start: bytes, settings: Csv) -> bool:
-    """Return whether a file's suffix is that of JSON Lines, or half its first lines begin `{"`."""
+    """Return whether a file has a suffix of JSON Lines, or half its first lines begin with `{"`."""
     if get_format_suffix(path) in JSON_LINES_SUFFIXES:
         return True
     text = start[:PROBE_BYTES].decode(*choose_encoding(settings, start))

@@ -28,8 +28,9 @@ class KnownColumnsReader:
     Args:
         path: the file.
         names: the columns to read, as far as the file has them.
-        numeric: those of them that have numbers.
-        required: those without which the file is of no use; their texts never count as missing.
+        numeric: the columns in `names` that have numbers.
+        required: the columns without which the file is of no use; their texts never count as
+            missing.
         verbatim: further columns in which a text such as NA is a name, and not a missing value.
 
     Attributes:

@@ -12,7 +12,7 @@ from hierfl.numerics.buffers import Array
 from hierfl.units import format_count, join_names
 
 MAX_QUIET_SHARE = 0.1
-"""The share of all rows, or of those of one class, that may be left out without a warning."""
+"""The share of all rows, or of one class's rows, that may be left out without a warning."""
 
 
 class LeftOutRows:
@@ -22,7 +22,8 @@ class LeftOutRows:
         row_count: the number of rows that were read.
         labels: the names of the classes; empty if there are none.
         classes: each row's index in `labels`, or -1, int [n]; None without classes.
-        damaged_files: the class of each file without a readable row, where its name tells.
+        damaged_files: the class of each file without a readable row, if the file's path gives a
+            class.
     """
 
     def __init__(
@@ -48,8 +49,8 @@ class LeftOutRows:
         """Leave out some rows.
 
         Args:
-            rows: their indices, or bool [n].
-            reason: continues "12 rows", such as "with missing values".
+            rows: the indices of the rows, or a mask, bool [n].
+            reason: the words that follow "12 rows" in the note, such as "with missing values".
             remedy: how the user can keep these rows.
             always_warns: whether even a few such rows deserve a warning.
         """

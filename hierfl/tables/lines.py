@@ -1,4 +1,4 @@
-"""Reads lines of text without ever holding one that is much longer than the limit."""
+"""Reads lines of text without ever holding a line that is much longer than the limit."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class LineReader:
 
     Args:
         stream: the stream.
-        source: its name, for messages.
+        source: the stream's name, for messages.
         kind: the error that is raised for a line that is too long.
     """
 

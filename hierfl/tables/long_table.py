@@ -1,7 +1,8 @@
 """Turns a long table, with a row for each reading, into one with a column for each sensor.
 
 The row of the time t has each sensor's last reading before t + step, as in pandas'
-`resample(step).last().ffill()`, except that a reading without a value ends the one before it.
+`resample(step).last().ffill()`, except that a reading without a value ends the sensor's previous
+reading.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ from hierfl.tables.times import find_unset_clock, parse_timestamps
 from hierfl.units import format_count, format_duration
 
 GRID_TIME_COLUMN = "time"
-"""The name of the first column of the wide table; it has none if a sensor is named so."""
+"""The name of the wide table's first column, which stays unnamed if a sensor has this name."""
 
 NO_VALUE_WORDS = ("unavailable", "unknown")
 """What Home Assistant writes for a sensor without a value, also among words such as `on`."""
@@ -53,7 +54,7 @@ MAX_SILENT_SHARE = 0.1
 """The share of the rows that may follow each other without any reading before a warning."""
 
 MAX_CONFLICT_SHARE = 0.1
-"""The share of readings that may have the sensor and time of another one before a warning."""
+"""The share of readings that may repeat another reading's sensor and time without a warning."""
 
 _LATE_READINGS_WARNING = (
     "some readings have arrived after the rows of their times were written, which lack them: "
@@ -114,15 +115,15 @@ class ReadingGrid:
         self.skipped_lines = 0
 
     def add_blocks(self, blocks: Iterable[CsvRowBlock], is_whole_file: bool = True) -> None:
-        """Add the readings of one file, or none of them if reading the file fails.
+        """Add the readings of one file, or no reading at all if the file proves damaged.
 
         Args:
             blocks: the file's rows, with the columns of `select_reading_columns`.
             is_whole_file: False for the few lines that a followed file has just got.
 
         Raises:
-            UnreadableTableError: if a block is damaged, or if no reading has a time; in a whole
-                file, if most have none.
+            UnreadableTableError: if a block is damaged, if no reading has a time, or if most
+                readings of a whole file have no time.
         """
         sensors = dict(self._sensors)
         times = []
@@ -167,7 +168,7 @@ class ReadingGrid:
             self._day_or_month_first.append((texts, part_times[len(part_times) - len(texts) :]))
 
     def _unify_date_order(self, path: Path) -> None:
-        """Read dates such as 03/04/2025 alike in all files, and in all that a file has got.
+        """Read dates such as 03/04/2025 alike in all files, and in all parts of a growing file.
 
         A file of one day, or a single new line, does not show which number is the month.
         """
@@ -266,7 +267,9 @@ class ReadingGrid:
         settings = self._settings
         if settings.features is None:
             return by_sensor
-        renames = [pair for one in (settings.columns or {}).values() for pair in one.items()]
+        renames = [
+            pair for mapping in (settings.columns or {}).values() for pair in mapping.items()
+        ]
         names = [*by_sensor]
         selected = {}
         for wanted in (*settings.features, *(settings.target or ())):
@@ -323,7 +326,8 @@ class WideTableSource(TableSource):
         columns: the readings of each sensor, sorted by time.
         rows: the times of the rows, in steps since 1970.
         step: the step, in microseconds.
-        hold_s: for how many seconds after its step a reading is repeated; None: until the next one.
+        hold_s: for how many seconds after its step a reading is repeated; None: until the sensor's
+            next reading.
     """
 
     separator: str = ","

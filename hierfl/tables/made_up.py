@@ -1,6 +1,8 @@
-"""Tells the values that were measured from those that hierfl has repeated or filled in.
+"""Tells measured values apart from the values that hierfl has repeated or filled in.
 
-A model that is scored on copies of a sensor's last reading looks better than it is.
+A model that is scored on copies of a sensor's last reading looks better than it is. So each cell
+gets a `CellOrigin`, by which the reader leaves made-up targets and outages out of the metrics. A
+silent sensor need not have failed: switches and setpoints report only when they change.
 """
 
 from __future__ import annotations
@@ -25,14 +27,18 @@ MAX_STATE_SHARE = 0.1
 """The largest share of a table's rows that have a setpoint which is only logged when it changes."""
 
 MIN_RETURNS_PER_REPEAT = 10
-"""Noise repeats its last value as often as the one before; a log of changes only the latter."""
+"""How many returns to the last but one value, per repeat of the last value, mark a log of changes.
+
+A noisy sensor does both equally often. A sensor that only logs changes never repeats its last
+value.
+"""
 
 
 class CellOrigin(IntEnum):
     """Where the value in a cell of a table comes from."""
 
     MEASURED = 0
-    """A reading, which may be an earlier one of a sensor that reports when its value changes."""
+    """A reading; for a sensor that reports only changes, possibly an earlier reading."""
     FILLED = 1
     """Made up, between two readings that are not unusually far apart."""
     OUTAGE = 2
@@ -78,15 +84,17 @@ def classify_filled_cells(rows: Array, series: Sequence[Array]) -> Array:
     is_missing = np.isnan(rows)
     origins = is_missing * np.uint8(CellOrigin.FILLED)
     for place in np.flatnonzero(is_missing.any(0)):
-        for one in series:
-            read_rows = np.flatnonzero(~is_missing[one, place])
-            is_sparse = len(read_rows) < MAX_STATE_SHARE * len(one)
-            if is_sparse and _is_switch_or_setpoint(read_rows, rows[one[read_rows], place]):
-                origins[one, place] = CellOrigin.STATE
+        for indices in series:
+            read_rows = np.flatnonzero(~is_missing[indices, place])
+            is_sparse = len(read_rows) < MAX_STATE_SHARE * len(indices)
+            if is_sparse and _is_switch_or_setpoint(read_rows, rows[indices[read_rows], place]):
+                origins[indices, place] = CellOrigin.STATE
             elif len(read_rows) >= MIN_READINGS:
-                is_long = _find_long_pauses(read_rows, len(one))
+                is_long = _find_long_pauses(read_rows, len(indices))
                 pauses = np.where(is_long, CellOrigin.OUTAGE, CellOrigin.FILLED)
-                origins[one, place] = _spread_over_rows(pauses, read_rows, np.arange(len(one)))
+                origins[indices, place] = _spread_over_rows(
+                    pauses, read_rows, np.arange(len(indices))
+                )
     return np.asarray(origins)
 
 
@@ -129,7 +137,7 @@ def _find_rests(held_values: Array, repeated_values: Array) -> Array:
 
 
 def _spread_over_rows(pauses: Array, read_rows: Array, rows: Array) -> Array:
-    """Return each row's origin, given that of the pause after each row with a reading."""
+    """Return each row's `CellOrigin`; `pauses` has the origin for the pause after each reading."""
     latest = np.searchsorted(read_rows, rows, side="right") - 1
     origins = pauses[latest]
     origins[(latest < 0) | (read_rows[latest] == rows)] = CellOrigin.MEASURED

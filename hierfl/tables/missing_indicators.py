@@ -1,7 +1,7 @@
 """Adds inputs that tell a model which numbers of a row are missing, for `missing: mean`.
 
-An indicator is like the one-hot column of a word: a node has it only if it is 1 in some row, the
-model has those of all nodes, and it is not standardized.
+An indicator is like the one-hot column of a word: a node has an indicator only if it is 1 in some
+row, the model has the indicators of all nodes, and indicators are not standardized.
 """
 
 from __future__ import annotations

@@ -58,7 +58,7 @@ class RowOrigins:
         return [*files], np.repeat(numbers, [block.rows for block in self._blocks])[self.kept]
 
     def list_series(self) -> tuple[list[str], Array]:
-        """Return the names in the columns `csv.series`, and the position of each sample's, [n]."""
+        """Return the names of the series, and each sample's name as an index, [n]."""
         numbers = [np.broadcast_to(block.series, block.rows) for block in self._blocks]
         return ["", *self._encoder.names], np.concatenate(numbers)[self.kept] + 1
 

@@ -97,7 +97,7 @@ class TimeSeriesIndex:
         return convert_to_clock(self._timestamps, self._times, self._settings.clock, warn)
 
     def find_late_rows(self, order: Array) -> Array:
-        """Return which of the rows `order` [k] follow the one before after a gap of any length."""
+        """Return which of the rows `order` [k] follow their predecessor after any gap."""
         return np.asarray(np.diff(self._times[order], prepend=np.nan) > self._max_regular_step)
 
     def select_columns(
@@ -138,11 +138,11 @@ class TimeSeriesIndex:
         """Return the recordings in the result of `split_into_series`, counting only kept rows."""
         recordings = []
         paths = list(self._paths)
-        for one in series:
-            group = self._groups[one[0]]
+        for indices in series:
+            group = self._groups[indices[0]]
             name = "" if np.isnan(group) else self.series_encoder.names[int(group)]
-            step = self._measure_time_step(one, paths)
-            for piece in np.split(one, np.flatnonzero(after_gap[one])):
+            step = self._measure_time_step(indices, paths)
+            for piece in np.split(indices, np.flatnonzero(after_gap[indices])):
                 if count := int(is_kept[piece].sum()):
                     times = self._times[piece]
                     span = (np.fmin.reduce(times), np.fmax.reduce(times))
@@ -169,12 +169,12 @@ class TimeSeriesIndex:
         """Return the index of each row's predecessor in its series, [n]; -1 if it has none."""
         previous = np.full(len(self._timestamps), -1)
         series, after_gap = self.split_into_series()
-        for one in series:
-            previous[one[1:]] = np.where(after_gap[one[1:]], -1, one[:-1])
+        for indices in series:
+            previous[indices[1:]] = np.where(after_gap[indices[1:]], -1, indices[:-1])
         return previous
 
     def keep_rows(self, rows: slice | Array) -> None:
-        """Keep only some of the collected rows: a slice, or those with these indices."""
+        """Keep only some of the collected rows: a slice, or an array of indices."""
         lists: list[list[Any]] = [self._files, self._groups, self._timestamps]
         for values in lists:
             values[:] = values[rows] if isinstance(rows, slice) else [values[row] for row in rows]
@@ -384,18 +384,18 @@ def _check_oldest_first(
 def _check_series_not_interleaved(
     table: object, names: Sequence[str], sample: SampleCells, times: list[int], known: list[int]
 ) -> None:
-    """Raise a DataError if rows have the time of the one before, and another word in a column."""
+    """Raise a DataError if rows repeat the previous row's time, but differ in a word column."""
     keys = [*zip(*(sample[i] for i in (*times, *known)), strict=True)]
     by_series = sorted(keys, key=lambda key: key[len(times) :])
-    if sum(one == other for one, other in pairwise(by_series)) < len(keys) / 4:
+    if sum(earlier == later for earlier, later in pairwise(by_series)) < len(keys) / 4:
         return
     for name, cells in zip(names, sample, strict=True):
         is_key = len({*zip(keys, cells, strict=True)}) == len(keys) > len({*cells}) > 1
         if is_key and is_word_column(cells):
-            one, other, *_ = dict.fromkeys(cells)
+            word, other, *_ = dict.fromkeys(cells)
             series = f"[{', '.join(names[i] for i in known)}, {name}]" if known else name
             raise DataError(
-                f"{table}: rows have the same time, but another {name}, such as {one} and {other}",
+                f"{table}: rows have the same time, but another {name}, such as {word} and {other}",
                 f"Set {CSV_KEY}.series: {series} if each has a series of its own, or "
                 "series: [] if all rows of a file are one.",
             )
@@ -411,17 +411,18 @@ def fill_series(
         series: the row indices of each series.
         words: the positions of the columns of words, which are not interpolated.
         settings: the settings of the CSV reader.
-        has_window: whether rows predict later ones, whose values must then not get into them.
+        has_window: whether rows predict later rows. Values of later rows must then not be filled
+            into earlier rows.
     """
     is_two_sided = settings.filling == "two-sided"
     interpolates = settings.missing == "linear" and (is_two_sided or not has_window)
     for place in range(rows.shape[1]):
-        for one in series:
-            column = rows[one, place]
+        for indices in series:
+            column = rows[indices, place]
             filled = fill_missing_values(column, interpolates and place not in words)
             if not (is_two_sided or interpolates):
                 filled[np.logical_and.accumulate(np.isnan(column))] = np.nan  # none before them
-            rows[one, place] = filled
+            rows[indices, place] = filled
 
 
 def fill_missing_values(column: Array, linearly: bool) -> Array:

@@ -68,7 +68,7 @@ def _read_signature(path: Path) -> bytes:
 
 
 def _open_source(path: Path, settings: Csv) -> TableSource:
-    """Return the source of a file's lines; the file's first bytes decide which."""
+    """Return the source of a file's lines; the file's first bytes decide the kind of source."""
     start = _read_signature(path)
     if is_parquet(start):
         return ParquetSource(path, settings.has_former_rules)
@@ -88,7 +88,8 @@ def open_table(path: Path, settings: Csv, similar_file: CsvFile | None = None) -
     Args:
         path: the file.
         settings: the settings of the reader.
-        similar_file: see `CsvFile`; it is returned itself if it is the same file.
+        similar_file: a file whose dialect may be reused; see `CsvFile`. If `similar_file` has the
+            same path, it is returned itself.
 
     Raises:
         UnreadableTableError: if the file is damaged, or is no table.
@@ -164,7 +165,7 @@ def _open_long_table(paths: Sequence[Path], settings: Csv, unreadable: dict[str,
 def make_wide_table(
     path: Path, settings: Csv, source: WideTableSource, long_file: CsvFile
 ) -> CsvFile:
-    """Return the table of a grid's rows, whose numbers are written as those of `long_file`."""
+    """Return the table of a grid's rows, which writes numbers in the same way as `long_file`."""
     if long_file.dialect.separator in ";\t":
         source.separator = long_file.dialect.separator
     source.decimal = long_file.source.decimal
@@ -172,7 +173,7 @@ def make_wide_table(
 
 
 def find_common_path(paths: Sequence[Path]) -> Path:
-    """Return the only path, or the folder that has all of them."""
+    """Return the only path, or the folder that contains all paths."""
     if len(paths) == 1:
         return paths[0]
     if any(path.is_absolute() for path in paths):

@@ -156,7 +156,7 @@ def remove_line_breaks(cell: str) -> str:
 
 
 def open_generated_text(pieces: Generator[str]) -> TextIO:
-    """Return a stream of the text that a generator yields; closing the stream closes it."""
+    """Return a stream of the text that a generator yields; closing it closes the generator."""
     stream = io.BufferedReader(_GeneratedBytes(pieces))
     # Surrogates stand for undecodable bytes of the file, which `CsvFile` reports.
     return io.TextIOWrapper(stream, "utf-8", "surrogatepass")

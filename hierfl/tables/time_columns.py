@@ -35,7 +35,7 @@ def find_time_columns(
     """Return the positions of the columns of a row's time, the largest unit first; [] if none.
 
     The date has one column, or columns named like `year`, `month` and `day`; the time of day can
-    have further ones. `parse_timestamps` reads their cells, joined with spaces.
+    have further columns. `parse_timestamps` reads their cells, joined with spaces.
 
     Args:
         sample: the cells of each column in the first rows.
@@ -139,7 +139,7 @@ def _find_time_cell(cells: Sequence[str], settings: Csv) -> str | None:
 
 
 def _find_date_parts(sample: SampleCells, names: Sequence[str]) -> list[int]:
-    """Return the columns of year, month and day; of year and month if each row has another."""
+    """Return the columns of year, month and day; or of year and month, if each row is a month."""
     parts = _find_named_parts(names, _DATE_PART_NAMES, [])
     dates = parse_time_columns(sample, parts)
     if len(parts) < 2 or 2 * np.isfinite(dates).sum() <= len(dates):

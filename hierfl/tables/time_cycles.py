@@ -16,7 +16,7 @@ from hierfl.units import DAY_S
 CYCLE_SECONDS = {"day": DAY_S, "week": 7 * DAY_S, "year": 365.2425 * DAY_S}
 
 _HARMONICS = (1, 2)
-"""The second one lets a linear layer learn two peaks, such as the rush hours."""
+"""The second harmonic lets a linear layer learn two peaks, such as the rush hours."""
 
 
 def append_cycles(
@@ -54,7 +54,7 @@ def convert_to_clock(
 
     Args:
         cells: the times as they are written.
-        times: the result of `parse_timestamps` for them.
+        times: the result of `parse_timestamps` for `cells`.
         clock: the value of `csv.clock`.
         warn: is called with a message if the cells may be from another clock.
     """

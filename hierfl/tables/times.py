@@ -93,7 +93,7 @@ def parse_unix_times(cells: Sequence[str]) -> SecondsArray:
 def find_unset_clock(times: SecondsArray) -> npt.NDArray[np.bool_]:
     """Return which times, in seconds since 1970, are from a clock that was not yet set; [n].
 
-    Such times lie more than a year and a hundred usual steps before the next ones. They are all in
+    Such times lie more than a year and a hundred usual steps before the next times. They are all in
     the January of a year in which clocks start, or they are a few on any New Year's Day.
     """
     is_unset = np.zeros(len(times), bool)
@@ -114,7 +114,7 @@ def find_unset_clock(times: SecondsArray) -> npt.NDArray[np.bool_]:
 
 
 def _parse_iso_times(cells: Sequence[str]) -> SecondsArray | None:
-    """Parse ISO times with NumPy, which is several times as fast; None if there are others."""
+    """Parse ISO times with NumPy, which is several times as fast; None unless all cells are ISO."""
     if all(map(_ISO_TIME_PATTERN.fullmatch, cells)):
         with suppress(ValueError):
             times = np.array([cell.removesuffix("Z") for cell in cells], "datetime64[us]")
@@ -158,7 +158,7 @@ def _list_possible_orders(readings: dict[str, SecondsArray], example: str) -> li
 
     Args:
         readings: the column's times in each order.
-        example: one of its cells.
+        example: one of the column's cells.
     """
     valid = {order: times[np.isfinite(times)] for order, times in readings.items()}
     orders = [order for order in valid if len(valid[order]) == max(map(len, valid.values()))]

@@ -49,7 +49,8 @@ class TornLineFinder:
     def find_lines(self, lines: Iterable[str]) -> set[int]:
         """Return the numbers of the torn lines, given all lines below the header.
 
-        The set is empty if there are too many, or three in a row, since that has another cause.
+        The set is empty if too many lines look torn, or three lines in a row, since such damage has
+        another cause than a power cut.
         """
         torn: set[int] = set()
         notes: list[int] = []  # they are torn lines only if a row follows
@@ -79,7 +80,9 @@ class TornLineFinder:
 
     def _split_line(self, line: str) -> list[str]:
         try:
-            return next((one.cells for one in parse_records([line], self.dialect.separator)), [])
+            return next(
+                (record.cells for record in parse_records([line], self.dialect.separator)), []
+            )
         except csv.Error:
             return []
 

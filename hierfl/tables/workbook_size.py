@@ -68,9 +68,11 @@ def _find_sheet_members(archive: ZipFile, sheet: str) -> list[str]:
     with suppress(KeyError, ElementTree.ParseError):
         sheets = ElementTree.fromstring(archive.read("xl/workbook.xml")).iterfind(".//{*}sheet")
         links = ElementTree.fromstring(archive.read("xl/_rels/workbook.xml.rels"))
-        attributes = {one.get("name"): one.attrib for one in sheets}[sheet]
+        attributes = {sheet_tag.get("name"): sheet_tag.attrib for sheet_tag in sheets}[sheet]
         ids = {value for key, value in attributes.items() if key.endswith("}id")}
-        names = {PurePosixPath(one.attrib["Target"]).name for one in links if one.get("Id") in ids}
+        names = {
+            PurePosixPath(link.attrib["Target"]).name for link in links if link.get("Id") in ids
+        }
         return [member for member in members if PurePosixPath(member).name in names] or members
     return members
 

@@ -1,4 +1,4 @@
-"""Finds input features that vary only by rounding errors, and must not be scaled by these.
+"""Finds input features that vary only by rounding errors, which standardizing must not amplify.
 
 A column of 0.3 and 0.30000000000000004 has a deviation of 3e-17. Standardized, it would be noise as
 strong as any real feature, and a later value of 0.31 would become 4e14. Such a feature gets the
@@ -23,7 +23,10 @@ FLOAT32_ROUNDING = float(np.finfo(np.float32).eps)
 """The largest deviation, relative to the mean, that counts as rounding in float32."""
 
 FLOAT64_ROUNDING = 16 * float(np.finfo(np.float64).eps)
-"""The same for float64, which has room for the errors of several operations."""
+"""The largest deviation, relative to the mean, that counts as rounding in float64.
+
+The limit has room for the errors of several operations.
+"""
 
 MAX_ROUNDED_CONSTANT = 2.0**20
 """Up to this size, rounding a constant to float32 changes it by less than 0.04."""
@@ -43,7 +46,7 @@ def remove_rounding_variance(
         samples: the samples; they are read again only if a feature hardly varies.
 
     Returns:
-        The facts, and a warning that names such features if their values differ.
+        The facts, and a warning that names the nearly constant features whose values differ.
     """
     moments = facts.inputs
     if moments is None or config.data.constant == "exact":
@@ -90,7 +93,7 @@ def _collect_distinct_values(samples: SampleSet, features: list[int]) -> dict[in
     with seeded_rng(0, user_code=samples.runs_user_code):
         for batch in samples.iter_batches():
             inputs = split_inputs_and_targets(batch)[0]
-            assert inputs is not None  # they have moments
+            assert inputs is not None  # the inputs have moments
             table = to_feature_matrix(inputs)
             for feature in list(distinct):
                 values = table[:, feature]
@@ -105,7 +108,7 @@ def _collect_distinct_values(samples: SampleSet, features: list[int]) -> dict[in
 def _find_constant(values: Float64) -> float | None:
     """Return the number that nearly equal, sorted values stand for; None if they really differ."""
     middle = float(values[len(values) // 2])
-    if len(values) == 1:  # the rounding error is that of the mean
+    if len(values) == 1:  # the variance comes only from the rounding of the mean
         return middle
     if (values == values.round()).all():  # counters and times are exact, however large they are
         return None

@@ -98,7 +98,7 @@ def make_table_samples(
         columns: the table's columns; empty if they have no names.
         categories: the result of `TableColumns.sort_categories`.
         rows: the encoded cells, [n, f].
-        targets: [n, ...], or None.
+        targets: the target of each row, [n, ...], or None.
     """
     other_columns, rows, texts = columns.split_off_texts(rows)
     inputs = torch.from_numpy(rows)
@@ -120,7 +120,7 @@ def _choose_column_encoder(name: str, parts: Sequence[Any], texts: bool) -> Cate
 
     Raises:
         DataError: if the column has times, too many distinct strings, or numbers stored as strings.
-            The latter are ambiguous: they may be numbers or, like postcodes, categories.
+            Numbers in strings are ambiguous: they may be numbers or, like postcodes, categories.
     """
     if any(map(_is_categorical_dtype, parts)):
         return CategoryEncoder(normalize_class_name)

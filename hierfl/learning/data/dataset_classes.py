@@ -1,7 +1,8 @@
 """Takes the names of classes from the attribute `classes` of a user's data sets.
 
-torchvision's data sets have it. An `ImageFolder` numbers the folders that it finds, so even the
-parts of one node's data can disagree; they are then matched by name.
+torchvision's data sets have this attribute. An `ImageFolder` numbers the folders that it finds, so
+even the parts of one node's data can disagree about a class's number. The classes of these parts
+are then matched by name.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ def match_dataset_classes(
 
     Args:
         given: the result of the user's loader.
-        data: the result of `convert_loader_results` for it.
-        by_number: whether the numbers stay, and the names serve only for warnings.
+        data: the result of `convert_loader_results` for `given`.
+        by_number: whether the classes keep their numbers, and the names serve only for warnings.
     """
     parts = {
         key: _list_part_classes(split)
@@ -46,7 +47,7 @@ def match_dataset_classes(
     if not orders or not all(next(iter(parts.values()))):
         return data, ClassNumbering()
     if data.labels is not None and tuple(data.labels) not in orders:
-        return data, ClassNumbering()  # the user's names replace those of the data sets
+        return data, ClassNumbering()  # the user's names replace the data sets' names
     if common := find_common_order(*orders):
         return data, ClassNumbering(common, is_ignored=by_number)
     if by_number:
@@ -76,7 +77,7 @@ def add_numbering(facts: Facts, labels: Sequence[str] | None, classes: ClassNumb
     """Return the summary of a node's data with the loader's numbering, if names fit the targets.
 
     Args:
-        facts: the summary.
+        facts: the summary of the node's data.
         labels: `Data.labels` of the user's loader.
         classes: the result of `match_dataset_classes`.
     """
@@ -85,7 +86,7 @@ def add_numbering(facts: Facts, labels: Sequence[str] | None, classes: ClassNumb
         fits = {*facts.class_names} <= {*names}
     else:
         names = classes.names
-        # Masks and multi-hot rows hold other numbers than those of `classes`.
+        # Masks and multi-hot rows hold numbers that are no positions in `classes`.
         fits = facts.target_shape == () and 0 < facts.classes <= len(names)
     if not fits or len(names) > MAX_LABELS:
         return facts
@@ -102,7 +103,7 @@ def _list_part_classes(dataset: Any) -> list[ClassNames]:
 
 
 def _list_inner_datasets(dataset: Any) -> list[Any]:
-    """Return the data sets that one of PyTorch's wrappers holds, unless it has its own names."""
+    """Return the data sets inside one of PyTorch's wrappers; [] if the wrapper has class names."""
     if isinstance(dataset, DataLoader | Subset | ConcatDataset) and not _read_classes(dataset):
         return dataset.datasets if isinstance(dataset, ConcatDataset) else [dataset.dataset]
     return []

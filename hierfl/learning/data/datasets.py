@@ -156,7 +156,7 @@ def _load_cifar10_splits(source: DatasetSource, folder: Path) -> Iterator[Images
 def _load_digits() -> Data:
     """Return 1,797 handwritten digits of 8 x 8 pixels from 0 to 16; a fixed fifth is for tests.
 
-    They are read from scikit-learn's file, because importing scikit-learn takes a second.
+    The digits are read from scikit-learn's file, because importing scikit-learn takes a second.
     """
     spec = find_spec("sklearn")
     if spec is None or spec.origin is None:
@@ -203,9 +203,10 @@ def _load_user_dataset(config: Config, name: str, node: Node, root: Path | None)
 
 
 def choose_loader_batch_size(config: Config, node: Node) -> int:
-    """Return the batch size that a node's call of the user's loader stands for.
+    """Return the batch size that a node passes to the user's function for loading data.
 
-    Each process loads a common data set under another name, and all must get the same samples.
+    Each process loads a common data set under the name of another node, and all processes must get
+    the same samples. So only a device's own data get that device's batch size.
     """
     if config.data.is_own and node.role == "device":
         return config.algorithm.batch_size_of(node.name)
@@ -216,13 +217,16 @@ def _offer_flower_arguments(config: Config, name: str, node: Node) -> dict[str, 
     """Return the arguments of a Flower app's `load_data` that the user's function declares.
 
     Raises:
-        ConfigError: if the function needs a device's number or an option, or does not take one.
+        ConfigError: if the function requires an argument that is not available, or has no parameter
+            for one of the configured options.
     """
     function = import_user_object(name, _DATASET_KEY)
     if not callable(function):
         return {}
     parameters = inspect.signature(function).parameters
-    required = {key for key, one in parameters.items() if one.default is one.empty}
+    required = {
+        key for key, parameter in parameters.items() if parameter.default is parameter.empty
+    }
     options = config.data.dataset.options or {}
     if not accepts_any_keyword(function) and (unknown := options.keys() - parameters.keys()):
         raise ConfigError(

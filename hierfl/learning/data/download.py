@@ -36,9 +36,9 @@ _DEBIAN_PACKAGES = {"fashion-mnist": "dataset-fashion-mnist"}
 _MIRRORS = {
     "cifar10": "https://zenodo.org/records/15602362/files/cifar-10-python.tar.gz?download=1"
 }
-"""Copies of archives for which torchvision knows one server only; its checksum applies to them."""
+"""Mirrors of archives for which torchvision knows one server; torchvision's checksum applies."""
 _PROBE_BYTES = 2_000_000
-"""A server is slow if it does not send so many bytes within twice `_SERVER_TIMEOUT_S`."""
+"""A server is slow if it does not send this many bytes within twice `_SERVER_TIMEOUT_S`."""
 _SERVER_TIMEOUT_S = 5.0
 _APT_TIMEOUT_S = 300.0
 
@@ -53,10 +53,10 @@ def download_dataset(name: str, root: Path | None, report: DownloadProgressCallb
         report: receives messages about the progress, one line each.
 
     Returns:
-        The folder of its files.
+        The folder of the data set's files.
 
     Raises:
-        DataError: if no method works; the message has the reason for each.
+        DataError: if no method works; the message says why each method has failed.
         ConfigError: if there is no such data set.
     """
     if name == "digits":
@@ -117,8 +117,8 @@ def _format_download_hint(source: DatasetSource, target: Path) -> str:
 def _verify_and_move_files(source: DatasetSource, fetched: Path, target: Path) -> None:
     """Check the files of a data set, and move them to the target folder.
 
-    Files are renamed one by one. After an interruption, some are missing, and the data set is not
-    recognized as present.
+    Files are renamed one by one. After an interruption, some files are missing, and the data set is
+    not recognized as present.
     """
     load_builtin_dataset(source.name, fetched)
     for plain in source.list_files(fetched):
@@ -171,7 +171,11 @@ def _download_with_torchvision(source: DatasetSource, folder: Path, url: str = "
 
 
 def _is_server_reachable(url: str, size: int = 0) -> bool:
-    """Return whether a server answers and sends `size` bytes, in a time that covers the lookup."""
+    """Return whether a server answers and sends `size` bytes within twice `_SERVER_TIMEOUT_S`.
+
+    The request runs in a thread, so that the time limit also covers the lookup of the server's
+    name.
+    """
     answered = threading.Event()
 
     def ask() -> None:

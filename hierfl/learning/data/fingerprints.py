@@ -33,7 +33,7 @@ _EXACT_DTYPES = (torch.int64, torch.bool)
 
 
 def hash_samples(samples: SampleSet) -> bytes:
-    """Return a SHA-256 of the sample count and of some samples; b"" if these are all equal."""
+    """Return a SHA-256 of the sample count and of some samples; b"" if the samples are equal."""
     hasher = hashlib.sha256(str(len(samples)).encode())
     leaves = set[bytes]()
     for _, leaf in _iter_group_tensors(samples, 0):
@@ -85,7 +85,7 @@ def _fingerprint_samples(samples: SampleSet, seed: int) -> tuple[str, tuple[floa
 
 
 def _iter_group_tensors(samples: SampleSet, seed: int) -> Iterator[tuple[int, torch.Tensor]]:
-    """Yield each tensor [k, ...] of each inspected group, after its position in the batch."""
+    """Yield (position in the batch, tensor [k, ...]) for each tensor of each inspected group."""
     total = len(samples)
     size = max(
         1,

@@ -1,7 +1,8 @@
 """Gives each sample a hash that stays the same when other samples come, go or change places.
 
-The hash is that of the sample's inputs before transforms and encoders, whose results can differ
-between machines. Targets are no part of it, so a corrected label does not make a new sample.
+The hash is computed from the sample's inputs before transforms and encoders, whose results can
+differ between machines. Targets are no part of the hash, so a corrected label does not make a new
+sample.
 """
 
 from __future__ import annotations
@@ -52,11 +53,12 @@ def hash_texts(texts: Iterable[str]) -> Hashes:
 def identify_samples(
     samples: SampleSet, columns: Sequence[str] = (), tolerates_rounding: bool = False
 ) -> Hashes | None:
-    """Return a hash of each sample's inputs, [n]; None if they differ each time they are read.
+    """Return a hash of each sample's inputs, [n]; None if the inputs differ at each reading.
 
     Args:
         samples: the samples as they were loaded.
-        columns: the names of the features, if they have names; then their order does not matter.
+        columns: the names of the features, if they have names. With names, the order of the
+            features does not change a hash.
         tolerates_rounding: whether only the first three digits of a float count.
     """
     if isinstance(samples, TextSamples):
@@ -119,7 +121,9 @@ def _hash_all(
 ) -> Hashes:
     with seeded_rng(seed, user_code=samples.runs_user_code):
         batches = iter_small_batches(samples)
-        return np.concatenate([_hash_batch(one, columns, tolerates_rounding) for one in batches])
+        return np.concatenate(
+            [_hash_batch(batch, columns, tolerates_rounding) for batch in batches]
+        )
 
 
 def _hash_one_by_one(
@@ -168,9 +172,10 @@ def _list_input_tensors(batch: Batch) -> list[torch.Tensor]:
 
 
 def _hash_batch(batch: Batch, columns: Sequence[str], tolerates_rounding: bool) -> Hashes:
-    """Return the sum of the hashes of each sample's values, each with its place or column.
+    """Return a hash of each sample in a batch, [k]: the sum of the hashes of its input values.
 
-    Zeros add nothing, so neither the column of a new category nor longer padding changes a hash.
+    Each value is hashed together with its position, or with the name of its column. Zeros add
+    nothing, so neither the column of a new category nor longer padding changes a hash.
     """
     tensors = _list_input_tensors(batch)
     hashes = np.zeros(len(tensors[0]), np.uint64)

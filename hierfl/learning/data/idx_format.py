@@ -51,7 +51,7 @@ def _map_uncompressed_copy(path: Path) -> npt.NDArray[np.uint8]:
     """Return the values of a compressed file, mapped from an uncompressed copy in the cache.
 
     Decompressing Fashion-MNIST takes half a second and 50 MB in each process; the copy is made only
-    once per machine. If it cannot be written, the compressed file is read.
+    once per machine. If the copy cannot be written, the compressed file is read.
     """
     file_stat = path.stat()
     # Size and modification time are in the key, so a replaced file gets a new copy.

@@ -175,8 +175,8 @@ def convert_pil_images(sample: Any) -> Any:
 def is_channels_last(shape: tuple[int, ...]) -> bool:
     """Return whether a sample's shape looks like an image [height, width, channels].
 
-    Series [channels, steps, 1] and [steps, sensors, 3] are no pictures; those of satellites can
-    have many channels.
+    Series [channels, steps, 1] and [steps, sensors, 3] are no pictures. Pictures from satellites
+    can have many channels.
 
     >>> [is_channels_last(shape) for shape in ((32, 32, 3), (48, 64, 3), (3, 32, 32), (9, 128, 1))]
     [True, True, False, False]

@@ -1,7 +1,7 @@
 """Turns what PyTorch users have into samples: DataLoaders, lists, and samples that are mappings.
 
-Hugging Face's `Dataset` is a map-style data set of mappings. Nothing here reads more than a few
-samples, or keeps any.
+Hugging Face's `Dataset` is a map-style data set of mappings. No function of this module reads more
+than a few samples, or keeps any sample.
 """
 
 from __future__ import annotations
@@ -61,7 +61,10 @@ _PROCESS_SETTINGS = (
 
 
 class MaskedTokens(NamedTuple):
-    """A mapping's tokens, [n], whose `attention_mask` keeps its name, as the model takes it too."""
+    """The tokens, targets and masks, [n] each, of a sample that was a mapping.
+
+    `attention_mask` keeps its name, because the model takes this mask too.
+    """
 
     tokens: torch.Tensor
     targets: torch.Tensor
@@ -74,13 +77,15 @@ def convert_loader_results(
 ) -> Data:
     """Return data in which DataLoaders, lists of samples and mappings are converted.
 
-    Other splits are unchanged. What is not used of the converted ones is added to the remarks.
+    Other splits are unchanged. Remarks are added that name the unused settings of a DataLoader and
+    the unused keys of a mapping.
 
     Args:
         data: the result of the user's code.
-        form: what the task takes.
-        batch_size: that of training; None: the data are not trained on.
-        has_own_loss: whether samples and batches that do not have that form are kept as they are.
+        form: the parts of a sample that the task takes.
+        batch_size: the batch size of training; None: the data are not trained on.
+        has_own_loss: whether samples and batches that do not fit `form` are kept as they are,
+            because the task's own loss reads them.
 
     Raises:
         DataError: if a DataLoader has no indices, or a mapping's input and target are not known.
@@ -126,12 +131,12 @@ class _SplitConverter:
     keys: Sequence[str] | None
     remarks: list[str]
     has_own_loss: bool
-    sampled: SampledIndices | None = None  # of the last DataLoader
+    sampled: SampledIndices | None = None  # the samples that the last DataLoader can draw
 
     def convert(self, split: Any, batch_size: int | None = None) -> Any:
         """Return a split as samples, or as it is if `as_samples` can take it.
 
-        `batch_size` is that of training; None if the split is only evaluated.
+        `batch_size` is the batch size of training; None if the split is only evaluated.
         """
         if isinstance(split, torch_data.DataLoader):
             return self._convert_loader(split, batch_size)
@@ -207,7 +212,7 @@ class _SplitConverter:
             samples.collate = collate = WholeBatchCollator(samples.collate, size, first)
             items = read_items(samples.dataset, probe)
             with guard_user_code("collate_fn"):
-                batches = [collate([item]) for item in items]
+                batches = [collate([sample]) for sample in items]
         if collate.repeats_samples:
             self.remarks.append(
                 "collate_fn fails on a single sample, so batches on which it fails are filled up "
@@ -217,7 +222,7 @@ class _SplitConverter:
             select = partial(_select_entries, self._choose_keys(batches[0]))
             batches = [*map(select, batches)]
             samples.collate = lambda items: select(collate(items))
-        inputs = (pytree.tree_leaves(convert_mappings_to_dicts(one))[:1] for one in batches)
+        inputs = (pytree.tree_leaves(convert_mappings_to_dicts(batch))[:1] for batch in batches)
         shapes = {tuple(getattr(leaf, "shape", ())) for leaf in chain.from_iterable(inputs)}
         samples.varies_in_shape = len(shapes) > 1
         if self.has_own_loss and not _has_rows_of_samples(samples):
@@ -231,7 +236,7 @@ class _SplitConverter:
         return bool(not self.has_own_loss or self.keys or _find_keys([*sample], self.form))
 
     def _choose_keys(self, sample: Mapping[Any, Any]) -> tuple[str, ...]:
-        """Return the keys of the input and, if the task takes one and there is one, the target."""
+        """Return the input's key, and the target's key if the task and the sample have a target."""
         names = [*sample]
         keys = tuple(self.keys or _find_keys(names, self.form))
         if self.keys and self.form == "pair" and len(keys) == 2 and names == [keys[0]]:
@@ -250,7 +255,7 @@ class _SplitConverter:
                 'Name them: hierfl.Data(train, test, keys=("image", "digit")). A model with '
                 "several inputs needs a task of your own, which gets the dict.",
             )
-        if self.form != "input" and (unused := [repr(one) for one in names if one not in keys]):
+        if self.form != "input" and (unused := [repr(name) for name in names if name not in keys]):
             used = " and ".join(map(repr, keys))
             self.remarks.append(f"of each sample, {used} are used, but not {join_names(unused, 8)}")
         return keys
@@ -261,13 +266,17 @@ _TREES = (str, bytes, tuple, list, Mapping)
 
 
 def select_probe_positions(count: int) -> torch.Tensor:
-    """Return the first positions, and evenly spaced ones: samples may be sorted by length."""
+    """Return the positions of the samples that are read to see whether shapes differ, int64 [k].
+
+    The first of the `count` positions are taken, and evenly spaced positions too, because samples
+    may be sorted by length.
+    """
     spread = range(0, count, max(1, count // SHAPE_PROBE_SAMPLES))
     return torch.tensor(sorted({*range(count)[:SHAPE_PROBE_SAMPLES], *spread}), dtype=torch.int64)
 
 
 def _has_rows_of_samples(samples: DatasetSamples) -> bool:
-    """Return whether batches are tensors, of which the first has a row for each sample."""
+    """Return whether batches consist of tensors, and the first tensor has a row per sample."""
     try:
         with seeded_rng(0, user_code=True):
             for size in range(1, min(len(samples), 2) + 1):
@@ -289,7 +298,7 @@ def find_token_keys(names: Sequence[Any]) -> list[str]:
 
 
 def _find_keys(names: Sequence[Any], form: SampleForm) -> list[str]:
-    """Return the keys that the usual names give, of the input and the target; [] if unclear."""
+    """Return the keys of the input and the target, known by their usual names; [] if unclear."""
     if form == "tokens":
         return find_token_keys(names)
     inputs = [name for name in names if name in INPUT_KEYS]
@@ -329,7 +338,7 @@ def _has_only_numbers(part: object) -> bool:
 
 
 class _ConvertedDataset(torch_data.Dataset[Any]):
-    """A Dataset that converts each sample of another one when it is read."""
+    """A Dataset that converts each sample of another Dataset when the sample is read."""
 
     def __init__(self, dataset: Any, convert: Callable[[Any], Any]) -> None:
         self._dataset = dataset
@@ -350,7 +359,7 @@ def _have_several_shapes(samples: DatasetSamples) -> bool:
     with seeded_rng(0, user_code=True):
         probe = samples.indices[select_probe_positions(len(samples))].tolist()
         items = read_items(samples.dataset, probe)
-    return len({tuple(one.shape for one in list_tensors(item)) for item in items}) > 1
+    return len({tuple(tensor.shape for tensor in list_tensors(sample)) for sample in items}) > 1
 
 
 def _get_batch_size(loader: torch_data.DataLoader[Any]) -> int | None:
@@ -367,9 +376,9 @@ def _drops_last(loader: torch_data.DataLoader[Any]) -> bool:
 def _describe_unused_settings(
     loader: torch_data.DataLoader[Any], batch_size: int | None, sampled: SampledIndices
 ) -> list[str]:
-    """Return remarks about the settings of a DataLoader that would have an effect elsewhere.
+    """Return remarks about the settings of a DataLoader that PyTorch applies, but hierfl does not.
 
-    `batch_size` is that of training; None if the loader is only evaluated.
+    `batch_size` is the batch size of training; None if the loader is only evaluated.
     """
     size = _get_batch_size(loader)
     sampler = getattr(loader.batch_sampler, "sampler", None)

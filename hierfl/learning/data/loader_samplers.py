@@ -17,7 +17,7 @@ from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code
 
 DRAWS_PER_SAMPLE = 20
-"""A sampler is read until so many draws for each sample of the data set have found no new one."""
+"""A sampler is read until this many draws per sample of the data set have found no new sample."""
 
 MAX_PASSES = 1000
 
@@ -27,9 +27,10 @@ class SampledIndices:
     """The samples that a DataLoader can draw.
 
     Attributes:
-        count: the length of its data set.
-        indices: their indices, ascending.
-        listed: the same as the sampler lists them; None if it has no fixed order.
+        count: the length of the DataLoader's data set.
+        indices: the indices of the samples that can be drawn, ascending.
+        listed: the indices in the order in which the sampler lists them; None if the sampler has no
+            fixed order.
         varies: whether the sampler's passes have different samples.
         repeats: whether a pass has some samples more often than others.
     """
@@ -42,16 +43,18 @@ class SampledIndices:
 
     @property
     def subset(self) -> torch.Tensor | None:
-        """The indices, int64 [n]; None if they are all of the data set."""
+        """The indices, int64 [n]; None if the DataLoader can draw the whole data set."""
         if len(self.indices) == self.count:
             return None
         return torch.tensor(self.indices, dtype=torch.int64)
 
     def select_groups(self, groups: Sequence[object]) -> Sequence[object]:
-        """Return the group of each of `indices`, given those of the data set or of `listed`.
+        """Return the group of each sample in `indices`.
+
+        `groups` has a group for each sample of the data set, or for each sample in `listed`.
 
         Raises:
-            DataError: if the groups fit neither.
+            DataError: if the number of groups fits neither the data set nor `listed`.
         """
         names = np.asarray(groups)
         for order in (range(self.count), self.listed):
@@ -68,10 +71,11 @@ class SampledIndices:
 def find_sampled_indices(loader: torch_data.DataLoader[Any], count: int) -> SampledIndices:
     """Return what a DataLoader can draw of the `count` samples of its data set.
 
-    A sampler that draws other samples in each pass is read until it finds no further ones.
+    A sampler that draws other samples in each pass is read until it finds no further samples.
 
     Raises:
-        DataError: if it has no indices of single samples, or one is out of range.
+        DataError: if the DataLoader draws no indices of single samples, or an index is out of
+            range.
     """
     with seeded_rng(0, user_code=True):
         first = _draw_pass(loader, count, 0)
@@ -110,7 +114,7 @@ def _draw_pass(loader: torch_data.DataLoader[Any], count: int, epoch: int) -> li
         elif type(sampler) is torch_data.SubsetRandomSampler:
             drawn = sampler.indices
         else:
-            # A DistributedSampler gives a device its share; other epochs have those of the others.
+            # A DistributedSampler gives a device its share; other epochs give others' shares.
             is_share = isinstance(sampler, torch_data.DistributedSampler)
             if hasattr(sampler, "set_epoch") and not is_share:
                 sampler.set_epoch(epoch)

@@ -20,10 +20,10 @@ FRAME_SECONDS = 0.032
 """The duration of a frame: 512 samples at 16,000 per second."""
 
 POWER_FLOOR = 1e-9
-"""Is added to each band's power, so that digital silence is at -90 dB, near the noise of rooms."""
+"""The power added to each band, so that digital silence is at -90 dB, near the noise of rooms."""
 
 RELATIVE_POWER_FLOOR = 1e-13
-"""The same with `levels: relative`: below the noise of 16 bits, for quiet microphones."""
+"""The power added with `levels: relative`: below the noise of 16 bits, for quiet microphones."""
 
 Features = npt.NDArray[np.float32]
 """Levels in dB, [frames, bands]."""
@@ -40,7 +40,7 @@ def count_frame_samples(rate: int) -> int:
 
 
 def count_ending_samples(rate: int) -> int:
-    """Return how many zeros at the end of a frame are digital silence: those of 2 ms."""
+    """Return the number of samples in 2 ms; as many zeros at a frame's end are digital silence."""
     return max(2, rate // 500)
 
 
@@ -70,7 +70,8 @@ def make_mel_filters(rate: int, bands: int, max_frequency: int) -> npt.NDArray[n
     """Return the weight of each bin of a frame's spectrum in each band, [bins, bands].
 
     The bands are triangles of height 1, evenly spaced from 0 to `max_frequency` hertz on the scale
-    mel = 2595 log10(1 + f / 700) (O'Shaughnessy 1987), as in HTK. Bins above them are left out.
+    mel = 2595 log10(1 + f / 700) (O'Shaughnessy 1987), as in HTK. Bins above `max_frequency` are
+    left out.
     """
     frequencies = np.fft.rfftfreq(count_frame_samples(rate), 1 / rate)
     frequencies = frequencies[frequencies <= max_frequency]

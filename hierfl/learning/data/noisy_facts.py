@@ -1,4 +1,4 @@
-"""Replaces the statistics in a device's data summary by ones that differential privacy covers.
+"""Replaces the statistics in a device's data summary by differentially private statistics.
 
 A column is scaled by a range that is known without the data, or else by an estimate with noise.
 """
@@ -32,7 +32,7 @@ MAX_READ_SAMPLES = 50_000
 """About the largest number of samples from which a device estimates its moments."""
 
 COUNTS_SHARE = 0.1
-"""The share of the counts of classes in the budget of the statistics, if moments need it too."""
+"""The share of the statistics' privacy budget for class counts, if moments are estimated too."""
 
 RANGES_REMEDY = (
     "State the usual range of each column, such as privacy.ranges: {pressure: [950, 1050]}, or "
@@ -67,7 +67,7 @@ def add_noise_to_facts(
     inputs = None if has_fixed_scaling else facts.inputs
     known = _find_known_moments(config, facts, inputs)
     unknown = [place for place, moments in enumerate(known) if moments is None]
-    mean, deviation = np.array([one or (0.0, 0.0) for one in known]).reshape(-1, 2).T
+    mean, deviation = np.array([moments or (0.0, 0.0) for moments in known]).reshape(-1, 2).T
     name = ""
     if unknown or facts.counts:
         multiplier = config.privacy.statistics_noise
@@ -100,7 +100,7 @@ def describe_unscaled_columns(config: Config, facts: Facts) -> list[str]:
     """Return a warning about the columns whose scale no device has found under its noise.
 
     Raises:
-        DataError: if these are all inputs or all targets.
+        DataError: if no input, or no target, has a known scale.
     """
     if not (config.is_noisy and config.data.is_own):
         return []
@@ -182,7 +182,7 @@ def _to_moments(low: float, high: float) -> Moments:
 def _read_table(samples: SampleSet, secret: bytes, has_inputs: bool, has_targets: bool) -> Float64:
     """Return one value of each input and target of the samples, [n, f].
 
-    A sample with several values of an input, such as a window, gives a random one of them.
+    A sample with several values of an input, such as a window, gives one of these values at random.
     """
     choices = SecretNoiseGenerator(secret, (b"rows of statistics",))
     is_read = choices.draw_uniform(len(samples)) < MAX_READ_SAMPLES / len(samples)
@@ -207,7 +207,10 @@ def _read_table(samples: SampleSet, secret: bytes, has_inputs: bool, has_targets
 def _add_noise_to_counts(
     counts: Sequence[int], multiplier: float, noise: SecretNoiseGenerator
 ) -> tuple[int, ...]:
-    """Return noisy counts of classes; none is below the noise, which limits their weights."""
+    """Return the count of each class with Gaussian noise of the deviation `multiplier`.
+
+    No count is below that deviation, which limits the weight that a rare class can get.
+    """
     noisy = np.array(counts) + multiplier * noise.draw_normal(len(counts))
     return tuple(np.ceil(noisy.clip(multiplier)).astype(int).tolist())
 

@@ -52,13 +52,15 @@ def partition_samples(
     Args:
         labels: the class of each sample, integers [n].
         tree: the names of each edge's devices.
-        kind: as above.
-        alpha: for `dirichlet`, positive.
+        kind: the kind of partition, from the list above.
+        alpha: for `dirichlet`: the concentration of the distribution, positive.
         within: for `dirichlet`: whether a class is divided within the federation or each edge.
-        classes: for `shards`: the number of classes per edge; for `classes`: per device.
+        classes: for `shards`: the number of classes per edge; for `classes`: the number of classes
+            per device.
         edge_classes: for `classes`: the number of classes per edge; None: as many as possible.
-        sigma: for `classes` and `unbalanced`, at least 0; with 0, all weights are equal.
-        seed: at least 0.
+        sigma: for `classes` and `unbalanced`: the spread of the devices' weights, at least 0; with
+            0, all weights are equal.
+        seed: the seed of all random choices, at least 0.
 
     Returns:
         The sorted positions of each device's samples in `labels`, int64.
@@ -201,7 +203,7 @@ def _split_among_holders(
 def _split_by_weights(
     samples: SampleIndices, weights: npt.NDArray[np.float64], generator: np.random.Generator
 ) -> list[SampleIndices]:
-    """Give each part one random sample, and divide the others in proportion to the weights."""
+    """Give each part one random sample, and divide the other samples in proportion to weights."""
     remaining = max(samples.size - weights.size, 0)
     ends = np.rint(np.cumsum(weights)[:-1] / weights.sum() * remaining).astype(np.int64)
     return np.split(generator.permutation(samples), ends + np.arange(1, weights.size))

@@ -31,10 +31,11 @@ def partition_by_function(
             each device: as a list in the order of `devices`, or as a mapping by name.
         labels: the class of each sample, integers [n].
         tree: the names of each edge's devices.
-        seed: at least 0.
+        seed: the seed that the function gets, at least 0. Global generators are seeded with it too.
 
     Raises:
-        ConfigError: if the function cannot be imported, fails, or returns anything else.
+        ConfigError: if the function cannot be imported, fails, or returns no valid positions for
+            each device.
     """
     function = import_object(reference, _KEY)
     devices = {device: edge for edge, names in tree.items() for device in names}

@@ -28,8 +28,8 @@ class InputStandardizer:
     gradients are exactly zero, and their signs have no information.
 
     Attributes:
-        mean: broadcastable to one input, in the inputs' unit (0 to 255 for bytes).
-        std: the standard deviation, like `mean`, > 0.
+        mean: the mean, broadcastable to one input, in the inputs' unit (0 to 255 for bytes).
+        std: the standard deviation, in the shape and unit of `mean`, > 0.
     """
 
     mean: torch.Tensor

@@ -27,7 +27,9 @@ def measure_profile(config: Config, facts: Facts, samples: SampleSet) -> DataPro
     if not isinstance(rows, TensorSamples) or not has_readings or config.data.dataset.sound:
         return None
     recordings = samples.recordings if isinstance(samples, WindowSamples) else ()
-    steps = count_time_steps((one.step, one.rows) for one in recordings if one.step)
+    steps = count_time_steps(
+        (recording.step, recording.rows) for recording in recordings if recording.step
+    )
     ranges = measure_ranges(_iter_columns(config, facts, rows))
     return DataProfile(ranges, tuple((step, 1) for step, _ in steps))
 

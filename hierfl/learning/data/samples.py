@@ -47,7 +47,7 @@ class SampleSet(ABC):
     """The batch size with which the user's DataLoader evaluates these samples; None: any."""
 
     drops_last = False
-    """Whether that DataLoader has `drop_last`, so that the model may fail on a shorter batch."""
+    """Whether the user's DataLoader has `drop_last`; the model may fail on a shorter batch."""
 
     encoding: EncoderInfo | None = None
     """How `data.encoder` embedded the inputs; in a table, embeddings follow the other columns."""
@@ -56,7 +56,7 @@ class SampleSet(ABC):
     """Warnings about how the samples were made, such as from truncated texts."""
 
     group_kind: GroupKind | None = None
-    """In which groups `data.validation` has held out these samples; None if it has not."""
+    """In which groups `data.validation` has held out these samples; None for other samples."""
 
     @abstractmethod
     def __len__(self) -> int:
@@ -67,17 +67,18 @@ class SampleSet(ABC):
         """Return some samples as a tree of tensors [k, ...].
 
         Args:
-            where: their indices, int64 [k] or a slice.
+            where: the indices of the samples, int64 [k] or a slice.
         """
 
     @abstractmethod
     def take_subset(self, indices: torch.Tensor) -> SampleSet:
-        """Return the samples at `indices`, int64 [k]; the others can then be freed from memory."""
+        """Return the samples at `indices`, int64 [k]; the rest can then be freed from memory."""
 
     def find_made_up(self, where: torch.Tensor | slice) -> torch.Tensor | None:
         """Return which inputs of `get_batch` are filled in or padded, bool and of their shape.
 
-        None stands for none. Only samples for a reconstruction keep track of this.
+        None means that no input is made up. Only samples for a reconstruction keep track of made-up
+        inputs.
         """
         return None
 
@@ -91,7 +92,10 @@ class SampleSet(ABC):
             yield self.get_batch(slice(start, min(start + size, len(self))))
 
     def drop_short_batch(self) -> SampleSet:
-        """Return the samples that `drops_last` leaves, or all if it would leave none."""
+        """Return the samples without a short last batch if `drops_last` is set.
+
+        If the samples do not fill a single batch, all samples are returned.
+        """
         size = self.batch_size
         if not self.drops_last or not size or len(self) < size or len(self) % size == 0:
             return self
@@ -117,7 +121,9 @@ class TensorSamples(SampleSet):
         self.tensors = [as_tensor(leaf) for leaf in leaves]
         sizes = {len(tensor) if tensor.ndim else None for tensor in self.tensors}
         if len(sizes) != 1 or None in sizes:
-            shapes = " and ".join(dict.fromkeys(str(tuple(each.shape)) for each in self.tensors))
+            shapes = " and ".join(
+                dict.fromkeys(str(tuple(tensor.shape)) for tensor in self.tensors)
+            )
             raise DataError(
                 f"there must be as many inputs as targets; their shapes: {shapes or 'none'}",
                 "Make one array of a list of samples: np.stack(images).",
@@ -129,11 +135,11 @@ class TensorSamples(SampleSet):
 
     def get_batch(self, where: torch.Tensor | slice) -> Batch:
         return pytree.tree_unflatten(
-            [_select_rows(each, where) for each in self.tensors], self._spec
+            [_select_rows(tensor, where) for tensor in self.tensors], self._spec
         )
 
     def take_subset(self, indices: torch.Tensor) -> TensorSamples:
-        """Return a copy of a subset, so that the memory of the others can be freed."""
+        """Return a copy of a subset, so that the memory of the other samples can be freed."""
         return TensorSamples(self.get_batch(indices))
 
 
@@ -258,7 +264,8 @@ class WindowSamples(SampleSet):
         recordings: the recordings that the rows consist of, in order; by default, the series.
         stride: the number of rows between the beginnings of two windows, unless `ends` is given.
         forecasts: how many rows after a window's last row its target is; 0 is that row itself.
-        is_padded: whether a segment's first rows end windows too, which repeat its first row.
+        is_padded: whether windows also end in a segment's first rows. Such a window is filled up
+            with copies of the segment's first row.
 
     Attributes:
         rows: the rows of all series.
@@ -358,7 +365,7 @@ class WindowSamples(SampleSet):
         return subset
 
     def with_classes(self, classes: torch.Tensor) -> WindowSamples:
-        """Return the same windows with the class of their rows, given for all rows, int64 [m]."""
+        """Return the same windows with classes as targets, given each row's class, int64 [m]."""
         rows = TableSamples(self.rows.tensors[0], classes, self.rows.category_counts)
         return WindowSamples(
             rows,
@@ -415,7 +422,7 @@ def is_text_list(part: Batch) -> bool:
     return (
         isinstance(part, list | tuple)
         and bool(part)
-        and all(isinstance(one, str | PathLike) for one in part)
+        and all(isinstance(text, str | PathLike) for text in part)
     )
 
 
@@ -574,7 +581,7 @@ def _collate_samples(items: list[Any]) -> Batch:
     """Return samples as one batch.
 
     Raises:
-        DataError: if they cannot be combined.
+        DataError: if the samples cannot be combined.
     """
     try:
         batch = convert_mappings_to_dicts(default_collate(items))
@@ -596,7 +603,7 @@ def _collate_samples(items: list[Any]) -> Batch:
         ) from error
     except TypeError as error:
         if any(hasattr(leaf, "getbands") for leaf in pytree.tree_leaves(items[0])):  # PIL's images
-            return _collate_samples([convert_pil_images(item) for item in items])
+            return _collate_samples([convert_pil_images(sample) for sample in items])
         if any(isinstance(leaf, PathLike) for leaf in pytree.tree_leaves(items[0])):
             return _collate_samples(pytree.tree_map_only(PathLike, str, items))
         raise DataError(f"samples are not tensors: {str(error).partition(chr(10))[0]}") from error
@@ -685,7 +692,8 @@ def _is_tensor_pair(data: object) -> bool:
 def _is_dataframe(data: object) -> bool:
     """Return whether the data are a pandas or polars DataFrame or Series.
 
-    These cannot serve as a Dataset: indexing selects columns or row labels, not positions.
+    A DataFrame or Series cannot serve as a Dataset: indexing selects columns or row labels, not
+    positions.
     """
     return hasattr(data, "to_numpy")
 
@@ -694,7 +702,7 @@ def as_tensor(data: Any) -> torch.Tensor:
     """Return data as a tensor with the dtype in which samples are stored.
 
     Raises:
-        DataError: if they cannot be converted.
+        DataError: if the data cannot be converted.
     """
     if isinstance(data, np.ma.MaskedArray):  # from netCDF, for example; torch ignores the mask
         is_complete = not np.ma.is_masked(data)

@@ -152,7 +152,10 @@ def _check_sound(file: Path, sound: SoundStream) -> SoundStream:
 
 
 def _has_last_ogg_page(stream: BinaryIO) -> bool:
-    """Return whether an OGG file is complete; soundfile takes any page's end for that of Opus."""
+    """Return whether an OGG file is complete, so that its last page has the end-of-stream flag.
+
+    In an Opus file, soundfile takes the end of any page for the end of the sound.
+    """
     file_size = os.fstat(stream.fileno()).st_size
     is_complete = False
     stream.seek(0)
@@ -167,7 +170,7 @@ def _has_last_ogg_page(stream: BinaryIO) -> bool:
 
 
 def _open_wav(file: Path, stream: BinaryIO, first_bytes: bytes) -> SoundStream | None:
-    """Read a WAV file's chunks up to its samples; return None if these need soundfile."""
+    """Read a WAV file's chunks up to its samples; return None if decoding needs soundfile."""
     order = _WAV_BYTE_ORDERS[first_bytes[:4]]
     (riff_size,) = struct.unpack_from(f"{order}I", first_bytes, 4)
     rf64_size = None  # RF64 states the size of the sound in a chunk of its own (EBU Tech 3306)

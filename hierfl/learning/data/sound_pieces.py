@@ -1,5 +1,9 @@
 """Prepares pieces of log-mel features for a model: fills their padding, and removes the microphone.
 
+A model could recognize a short clip by the silence that pads it, and a device by the gain and tilt
+of its microphone. So padding is replaced by the piece's own quiet frames, and gain and
+tilt are subtracted with `levels: relative`.
+
 Training, `evaluate`, `predict` and exported graphs all use `PiecePreparation`.
 """
 
@@ -22,7 +26,10 @@ BACKGROUND_MARGIN_DB = 3.0
 """How far a frame of the background may be above the quietest tenth of a piece's frames."""
 
 BACKGROUND_PEAK_MARGIN_DB = 9.0
-"""The same for the frame's strongest band, which varies more than the mean of its bands."""
+"""How far a background frame's strongest band may be above the quietest tenth of these peaks.
+
+The margin is wider, because the strongest band varies more than the mean of a frame's bands.
+"""
 
 LOUD_MARGIN_DB = 5.0
 """How far a loud frame may be below the loudest one of its piece."""

@@ -127,7 +127,7 @@ def make_class_mapper(names: Sequence[str] | None, labels: Sequence[int] | Seque
 
     Args:
         names: the names of the node's classes; empty: the numbers are the same at all nodes.
-        labels: the classes of all nodes; if they are integers, the numbers stay, too.
+        labels: the classes of all nodes; if they are integers, the node's numbers are not changed.
     """
     if not names or not any(isinstance(label, str) for label in labels):
         return lambda targets: targets if targets.dtype == torch.int64 else targets.long()
@@ -345,7 +345,7 @@ def _to_class_indices(
     """Return targets as classes, int64.
 
     Args:
-        targets: [k, ...].
+        targets: the targets of a batch, [k, ...].
         samples: the samples of the targets, for error messages.
         start: the index of the first sample.
 

@@ -40,7 +40,8 @@ def read_token_batch(batch: Batch, takes_last_token: bool = True) -> TokenBatch:
     """Align a batch's tokens with their targets.
 
     Targets that equal the tokens, as Hugging Face's `labels` do, are shifted by one position.
-    Others are used as they are. Negative targets, and those where a mask is 0, are ignored.
+    Other targets are used as they are. Negative targets, and targets where a mask is 0, are
+    ignored.
 
     Args:
         batch: tokens [k, n], alone or with targets and a mask of the same shape, in any order.

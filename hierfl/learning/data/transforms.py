@@ -23,14 +23,14 @@ from hierfl.learning.data.samples import (
 from hierfl.learning.runtime.torch_settings import import_torchvision
 
 ImageTransform = Callable[[Any], Any]
-"""Maps an image, or an image and its mask, to transformed ones."""
+"""Maps an image, or an image and its mask, to the transformed image and mask."""
 
 
 def _compose_transforms(specs: Sequence[NameWithOptions], key: str) -> ImageTransform:
     """Return a composition of transforms of `torchvision.transforms.v2`.
 
     Args:
-        specs: their names, optionally with arguments: {Resize: {size: [32, 32]}}.
+        specs: the names of the transforms, optionally with arguments: {Resize: {size: [32, 32]}}.
         key: the configuration key of the transforms.
 
     Raises:
@@ -91,8 +91,8 @@ class _TransformedDataset(Dataset[Any]):
 
     def __getitem__(self, index: int) -> Any:
         single_batch = self._samples.get_batch(slice(index, index + 1))
-        item = pytree.tree_map(lambda part: part[0], single_batch, is_leaf=is_text_list)
-        inputs, *rest = item if isinstance(item, tuple | list) else (item,)
+        sample = pytree.tree_map(lambda part: part[0], single_batch, is_leaf=is_text_list)
+        inputs, *rest = sample if isinstance(sample, tuple | list) else (sample,)
         image = pytree.tree_leaves(inputs)[0]  # of several inputs, torchvision transforms the first
         try:
             if rest and _is_mask(rest[0], image):  # a mask gets only the geometric transforms
@@ -108,8 +108,8 @@ class _TransformedDataset(Dataset[Any]):
                 f"{self._key} fails on an input of shape {tuple(image.shape)}: {reason}"
             ) from error
         return (
-            replace_sample_parts(item, (inputs, *rest))
-            if isinstance(item, tuple | list)
+            replace_sample_parts(sample, (inputs, *rest))
+            if isinstance(sample, tuple | list)
             else inputs
         )
 

@@ -31,9 +31,9 @@ class Node:
 
     Attributes:
         name: the node's name.
-        edge: the name of its edge; "" at the cloud.
+        edge: the name of the node's edge; "" at the cloud.
         role: device or cloud; edges have no data.
-        root: the folder `data.root`, or the current one.
+        root: the folder `data.root`, or the current folder.
     """
 
     name: str
@@ -49,7 +49,7 @@ class Data:
     Attributes:
         train: the training samples: a map-style Dataset or a DataLoader, which is read sample by
             sample, a list of samples, or tensors [n, ...] (one, a tuple or a dict).
-        test: the samples for evaluation, in the same form; None: there are none.
+        test: the samples for evaluation, in any form that `train` can have; None: there are none.
         labels: the names of this node's classes 0, 1, ... The model has these numbers if all nodes
             agree; otherwise classes are matched by name. None: the data set's `classes`, if any.
         columns: the names of the features.
@@ -69,7 +69,8 @@ class Data:
         keys: for samples that are mappings, the keys of the input and the target; None: they have
             usual names, such as `image` and `label`.
         test_batch_size: the batch size of evaluations, as a test DataLoader sets it; None: any.
-        test_drop_last: whether evaluations leave out a last batch with fewer samples than that.
+        test_drop_last: whether evaluations leave out a last batch with fewer samples than
+            `test_batch_size`.
     """
 
     train: Any
@@ -106,10 +107,10 @@ class ForecastLayout:
 
     Attributes:
         targets: the column of each target.
-        readings: the columns with measured numbers, unlike those made from words or times.
+        readings: the columns with measured numbers, unlike the columns made from words or times.
         horizon: how many rows ahead the targets are.
         factors: for each target, standardized input * factor + offset is the standardized target.
-        offsets: see `factors`.
+        offsets: for each target, the offset that is added to standardized input * factor.
         zeros: the standardized value of 0 for each target.
     """
 
@@ -129,7 +130,7 @@ class ModelShapes:
         shape: the shape of one input; None if it is not a single tensor.
         classes: the number of output values, or of values per position of the input.
         outputs: the shape of the output for one input; None: any shape.
-        forecast: where the targets' past is among the inputs; None: it is not.
+        forecast: where the targets' past is among the inputs; None: the inputs do not have it.
     """
 
     shape: tuple[int, ...] | None

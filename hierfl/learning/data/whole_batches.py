@@ -15,14 +15,16 @@ from hierfl.learning.runtime.user_code import guard_user_code
 
 
 class WholeBatchCollator:
-    """Calls a `collate_fn`; if it fails on a number of samples, with batches of the real size.
+    """Calls a user's `collate_fn`, and fills up the batches whose size that function cannot handle.
 
-    To summarize and split data, hierfl reads single samples and long runs of them. A function that
-    mixes pairs, say, gets these filled up with repeated samples, whose rows are dropped again.
+    To summarize and split data, hierfl reads single samples and long runs of them. A `collate_fn`
+    that needs the real batch size, such as a function that mixes pairs, would fail on these reads.
+    So the samples are repeated until they fill whole batches, and the rows of the repeated samples
+    are dropped from the result.
 
     Args:
         collate: the user's function.
-        size: the real batch size.
+        size: the real batch size, with which the user's function is known to work.
         items: samples for a trial, at most `size`.
 
     Attributes:

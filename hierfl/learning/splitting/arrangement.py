@@ -1,4 +1,8 @@
-"""Finds out what a node's samples are: independent ones, rows of a log, or windows."""
+"""Finds out whether a node's samples are independent, rows of a log, or windows.
+
+The answer decides in which groups the samples can be held out. Each sample also gets an identity: a
+hash from which its lot, the random number that decides its side of the split, is drawn.
+"""
 
 from __future__ import annotations
 
@@ -41,8 +45,11 @@ from hierfl.protocol.group_kinds import GroupKind
 log = logging.getLogger(__name__)
 
 MAX_COPIES_ON_ONE_SIDE = 5
-"""So many samples with equal inputs share a lot. Further ones draw their own: they are a frequent
-situation rather than duplicates, and a model must both learn it and be tested on it."""
+"""The largest number of samples with equal inputs that share a lot, and so a side of the split.
+
+Further copies draw their own lots. They are a frequent situation rather than duplicates, and a
+model must both learn this situation and be tested on it.
+"""
 
 
 @dataclass(frozen=True)
@@ -53,8 +60,9 @@ class SampleArrangement:
         order: the indices of the samples.
         identities: what draws each sample's lot: its recording, the user's group, or its inputs.
         classes: the samples' classes; 0 if other targets describe whole recordings; else None.
-        layout: the samples' places in their series; None if they are independent.
-        series: the number of each sample's series, from the oldest; None if none can be spared.
+        layout: the samples' places in their series; None if the samples are independent.
+        series: the number of each sample's series, from the oldest; None if no whole series can be
+            held out.
         resemblance: how alike neighbours are; None if that is not measured.
         are_windows: whether a sample has several rows.
         lot_kind: what the identities of independent samples stand for.
@@ -78,7 +86,7 @@ def arrange_samples(
     Args:
         config: the configuration.
         source: the data before transforms and the encoder.
-        samples: their training samples after these.
+        samples: the training samples after transforms and the encoder.
         classes: the class of each sample, [n], or None.
     """
     identities, sliding = _identify_node_samples(config, source, samples)
@@ -131,12 +139,12 @@ def _arrange_windows(
 def _arrange_rows(
     config: Config, source: Data, identities: Hashes, classes: Integers | None
 ) -> SampleArrangement | None:
-    """Arrange rows that have times or series, or resemble their neighbours; None for others."""
+    """Arrange rows that have times or series, or resemble their neighbours; else return None."""
     csv = config.data.dataset.csv
     rows = as_samples(source.train)
     can_spare = _can_spare_series(config, source)
     has_series = csv is not None and bool(csv.series) and can_spare
-    # Dates that are not those of a log must not hide that the rows resemble as they are written.
+    # Rows can resemble their neighbours in the file even if their dates are not a log's times.
     for origins in dict.fromkeys([source.origins, None]):
         order, layout, is_log = locate_rows(origins, len(identities))
         ordered_classes = None if classes is None else classes[order]
@@ -194,7 +202,7 @@ def _identify_groups(groups: Sequence[object], count: int) -> Hashes:
 
 
 def _separate_frequent_copies(hashes: Hashes) -> Hashes:
-    """Return hashes in which copies after the first `MAX_COPIES_ON_ONE_SIDE` have their own."""
+    """Return the hashes, with a new hash for each copy beyond `MAX_COPIES_ON_ONE_SIDE`."""
     order = np.argsort(hashes, kind="stable")
     copy_numbers = np.empty(len(hashes), np.uint64)
     copy_numbers[order] = np.arange(len(hashes)) - np.searchsorted(hashes[order], hashes[order])

@@ -34,7 +34,7 @@ def split_as_stable(config: Config, samples: SampleArrangement) -> tuple[SampleG
 
 
 def warn_if_shuffled_anew(config: Config) -> None:
-    """Warn if a run with `data.split: shuffled` continues another one."""
+    """Warn if a run with `data.split: shuffled` continues another run."""
     if config.repeat is not None or config.start_from is not None:
         log.warning(
             "data.split is shuffled, as up to hierfl 0.2.0: when the data grow, a run is "

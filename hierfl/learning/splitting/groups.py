@@ -1,8 +1,12 @@
-"""Forms the groups of a node's samples, and draws those to be held out.
+"""Forms the groups of a node's samples, and draws the groups that are held out.
 
-All rules have one property: when rows or recordings are added at the end, no training sample is
-drawn. Lots and the latest samples keep it when the oldest ones are removed, too. Series and blocks
-cannot, since they are counted from the oldest; in return, what they have drawn stays drawn.
+A federation trains again as its data grow, and a model must not be tested on samples that an
+earlier run has learnt. So all rules have one property: when rows or recordings are added at the
+end, no training sample is drawn.
+
+The rules that draw lots (a random number for each identity) or take the latest samples keep this
+property when the oldest samples are removed, too. The rules for series and blocks cannot keep it,
+since they count from the oldest sample; in return, what they have drawn stays drawn.
 """
 
 from __future__ import annotations
@@ -19,16 +23,20 @@ from hierfl.learning.splitting.layout import Integers, Mask, SeriesLayout, group
 from hierfl.protocol.group_kinds import GroupKind
 
 MIN_SAMPLES_FOR_FREE_LOTS = 100
-"""With fewer samples, chance would often hold out half or twice the share. A run without `repeat`
-then holds out exactly the share, those with the lowest lots."""
+"""The number of samples from which each lot decides on its own whether a sample is held out.
+
+With fewer samples, chance would often hold out half or twice the share. A run without `repeat`
+then holds out exactly the share: the samples with the lowest lots.
+"""
 
 MIN_WHOLE_SERIES = 3
-"""With fewer series, a whole one would be half of a device's data."""
+"""With fewer series than this, a whole held-out series would be half of a device's data."""
 
 FIRST_PERIOD_SAMPLES = 192
-"""The length of the first period of a series. Each further one is as long as all before it.
+"""The length of the first period of a series. Each further period is as long as all before it.
 
-With a row each minute, the blocks then fall on different times of day; with 128, on the same."""
+With a row each minute, the blocks then fall on different times of day; with 128, on the same time.
+"""
 
 
 @dataclass(frozen=True)
@@ -37,7 +45,7 @@ class SampleGroups:
 
     Attributes:
         kind: what a group is.
-        numbers: equal for the drawn samples of one group, [n].
+        numbers: a number for each sample, which is equal for the drawn samples of one group, [n].
         is_drawn: whether a sample's group is to be held out, [n].
     """
 
@@ -47,7 +55,7 @@ class SampleGroups:
 
 
 def draw_lots(config: Config, identities: Hashes) -> npt.NDArray[np.float64]:
-    """Return a uniform number from 0 to 1 for each identity; equal ones get equal numbers."""
+    """Return a uniform number from 0 to 1 for each identity; equal hashes get equal numbers."""
     return mix_hashes(identities ^ hash_texts([f"validation {config.seed}"])) / 2.0**64
 
 
@@ -65,7 +73,7 @@ def group_by_identity(config: Config, identities: Hashes, kind: GroupKind) -> Sa
 def group_by_series(
     config: Config, series: Integers, classes: Integers | None
 ) -> SampleGroups | None:
-    """Draw whole series: with a share of 0.1, the second and every tenth after it.
+    """Draw whole series: with a share of 0.1, the second series and every tenth after it.
 
     Lots would draw none or three of ten series too often. If each series has one class, the series
     of each class are counted apart.
@@ -102,7 +110,7 @@ def group_by_series(
 
 
 def group_by_time(config: Config, layout: SeriesLayout, classes: Integers | None) -> SampleGroups:
-    """Draw blocks of consecutive samples in each series, and in each class that these miss."""
+    """Draw blocks of consecutive samples in each series, and in each class without a block."""
     share = config.data.validation
     is_latest = holds_out_latest(config)
     # Windows beside a block share rows with it, and are lost: they must not fill a period.
@@ -162,7 +170,7 @@ def group_by_recording(
 
     Args:
         config: the configuration.
-        layout: the windows.
+        layout: the windows' places in their series.
         identities: the identity of each window's recording, [n].
         classes: the class of each window, [n], or None for a forecast.
     """
@@ -187,9 +195,9 @@ def _choose_latest(layout: SeriesLayout, is_drawn: Mask, share: float) -> Mask:
     """Return the held-out windows of a forecast: the latest share of each series.
 
     Args:
-        layout: the windows.
-        is_drawn: whether the lot of a window's recording is to be held out. It decides for series
-            that are too short to have windows on both sides.
+        layout: the windows' places in their series.
+        is_drawn: whether the lot of a window's recording is to be held out. The lot decides for
+            series that are too short to have windows on both sides.
         share: the share to hold out.
     """
     held_out = np.zeros(len(is_drawn), bool)
@@ -206,13 +214,14 @@ def _choose_latest(layout: SeriesLayout, is_drawn: Mask, share: float) -> Mask:
 def _choose_recordings(
     layout: SeriesLayout, is_drawn: Mask, share: float, classes: Integers
 ) -> Mask:
-    """Return the held-out windows of labelled recordings: whole ones, and some of each class.
+    """Return the held-out windows of labelled data: whole recordings, and windows of each class.
 
-    The first recording of each class is for training, and so is one with most of the windows. A
-    class without a drawn recording gets its last one; if that is for training, the end of it.
+    The first recording of each class is for training, and so is a recording with most of the
+    windows. If no recording of a class is drawn, the last recording of the class is held out. If
+    training needs that recording, only its end is held out.
 
     Args:
-        layout: the windows.
+        layout: the windows' places in their series.
         is_drawn: whether the lot of a window's recording is to be held out.
         share: the share to hold out.
         classes: the class of each window, [n].

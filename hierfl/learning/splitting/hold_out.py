@@ -38,11 +38,11 @@ DRIFT_WARNING = (
 
 @dataclass(frozen=True)
 class SplitSides:
-    """The sides of n samples; those in a gap are on neither.
+    """Which of n samples are trained on and which are held out; samples in a gap are neither.
 
     Attributes:
-        is_trained: bool [n].
-        is_held_out: bool [n].
+        is_trained: whether each sample is trained on, bool [n].
+        is_held_out: whether each sample is held out, bool [n].
         warning: why the score may be too good despite the gap; "" if there is no sign of that.
     """
 
@@ -61,9 +61,10 @@ def hold_out_groups(
 
     Args:
         groups: the group of each sample.
-        layout: the samples' places in their series; None if they are independent.
+        layout: the samples' places in their series; None if the samples are independent.
         classes: the class of each sample, [n], or None.
-        resemblance: decides the width of the gap; None: it only keeps windows from sharing rows.
+        resemblance: decides the width of the gap; None: the gap only keeps windows from sharing
+            rows.
     """
     is_held_out = groups.is_drawn
     if layout is None:
@@ -72,7 +73,7 @@ def hold_out_groups(
     if resemblance is None or not is_trained.any() or not is_held_out.any():
         return SplitSides(is_trained, is_held_out)
 
-    # From here on, distances count samples, as those of `resemblance` do.
+    # From here on, distances count samples, as the distances of `resemblance` do.
     counted = replace(layout, positions=np.arange(len(is_trained)))
     distances = counted.measure_distances(is_held_out)
     gap = MIN_GAP_SAMPLES
@@ -91,7 +92,7 @@ def hold_out_groups(
 
 
 def keep_all_for_training(config: Config, node: Node, samples: SampleSet) -> tuple[SampleSet, None]:
-    """Return the sides of a device that has too few samples to hold out some, and warn.
+    """Return (all samples, None) for a device with too few samples to hold out some, and warn.
 
     Raises:
         DataError: for a shared data set, on which nobody could evaluate.

@@ -76,13 +76,13 @@ def locate_table_windows(
     """Arrange the windows of CSV files by time, however the files are named and divided.
 
     Args:
-        windows: the windows.
+        windows: the windows over the rows of the files.
         draw_lots: returns the lots of identities. Labelled recordings without times are ordered by
             falling lots, because a new file's name could put it before the first of its class.
 
     Returns:
-        The indices of the windows in that order, their layout, and the identity of each one's
-        recording: its name, or else its first window.
+        The indices of the windows in that order, their layout, and the identity of each window's
+        recording: a hash of the recording's name, or else of its first window.
     """
     recordings = windows.recordings
     numbers, firsts, inverse = np.unique(
@@ -96,10 +96,16 @@ def locate_table_windows(
 
     timelines = join_into_timelines(used, windows.find_series()[firsts])
     is_labelled = windows.has_targets and not windows.horizon
-    if draw_lots is not None and is_labelled and all(np.isnan(one.start) for one in used):
+    if (
+        draw_lots is not None
+        and is_labelled
+        and all(np.isnan(recording.start) for recording in used)
+    ):
         lots = draw_lots(identities[np.unique(timelines, return_index=True)[1]])
         timelines = np.argsort(np.argsort(-lots, kind="stable"))[timelines]
-    order = np.lexsort((np.array([one.start for one in used])[inverse], timelines[inverse]))
+    order = np.lexsort(
+        (np.array([recording.start for recording in used])[inverse], timelines[inverse])
+    )
     inverse = inverse[order]
     reach = windows.length - 1 + windows.horizon
     steps = np.diff(windows.ends.numpy()[order], prepend=0)
@@ -113,7 +119,7 @@ def locate_table_windows(
 def join_into_timelines(recordings: Sequence[Recording], series: Integers) -> Integers:
     """Return a number for each recording's series, counted in the order in which they begin.
 
-    Series with the same name are one if none of their recordings overlap in time.
+    Series with the same name are joined if none of their recordings overlap in time.
     """
     starts = np.array([recording.start for recording in recordings])
     ends = np.array([recording.end for recording in recordings])
@@ -125,22 +131,25 @@ def join_into_timelines(recordings: Sequence[Recording], series: Integers) -> In
             joined[same_name] = series[same_name[0]]
     timelines = np.empty_like(joined)
     members = group_indices(joined)
-    for rank, index in enumerate(np.argsort([starts[one].min() for one in members], kind="stable")):
+    for rank, index in enumerate(
+        np.argsort([starts[indices].min() for indices in members], kind="stable")
+    ):
         timelines[members[index]] = rank
     return timelines
 
 
 def rank_series(recordings: Sequence[Recording], timelines: Integers) -> Integers:
-    """Number the series of recordings from the oldest, so that a new one gets the next number.
+    """Number the series of recordings from the oldest, so that a new series is numbered last.
 
-    Recordings with the same name are one series, and so are unnamed ones of the same timeline.
-    Where times do not decide, the files' names do, with 2 before 10, and then the given order.
+    Recordings with the same name are one series, and so are unnamed recordings of the same
+    timeline. Where times do not decide, the files' names do, with 2 before 10, and then the given
+    order.
     """
 
     def get_age(index: int) -> tuple[float, str]:
-        one = recordings[index]
-        name = re.sub(r"\d+", lambda digits: digits[0].zfill(20), one.file.as_posix())
-        return (np.inf if np.isnan(one.start) else one.start), name
+        recording = recordings[index]
+        name = re.sub(r"\d+", lambda digits: digits[0].zfill(20), recording.file.as_posix())
+        return (np.inf if np.isnan(recording.start) else recording.start), name
 
     numbers: dict[str | int, int] = {}
     ranks = np.empty(len(recordings), np.int64)
@@ -160,9 +169,10 @@ def rank_window_series(windows: WindowSamples, order: Integers, layout: SeriesLa
 
 
 def detect_sliding_windows(samples: SampleSet) -> SeriesLayout | None:
-    """Return the layout of samples that repeat the end of their predecessor; None if they do not.
+    """Return the layout of samples that repeat the end of their predecessor; otherwise None.
 
-    This finds the windows that the user's code or an array has, along the first or the last axis.
+    Such samples are overlapping windows that the user's code has cut, or that an array holds. Time
+    may run along the first or the last axis.
     """
     if isinstance(samples, TextSamples):
         return None

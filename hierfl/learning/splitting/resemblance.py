@@ -1,4 +1,4 @@
-"""Measures how much samples resemble those that follow them, by Spearman's rank correlation.
+"""Measures how much samples resemble the samples that follow them, by Spearman's rank correlation.
 
 Ranks make the result independent of units and outliers. Only `_PROBED_PAIRS` pairs of samples are
 compared for each distance, so the time does not grow with a log.
@@ -32,7 +32,7 @@ MIN_RESEMBLANCE = 0.5
 """The correlation from which samples resemble each other."""
 
 _MIN_SAMPLES = 50
-"""With so many independent samples, `MIN_RESEMBLANCE` is 3.5 standard errors."""
+"""With this many independent samples, `MIN_RESEMBLANCE` is 3.5 standard errors."""
 
 _MAX_ALTERNATING_SERIES = 16
 _PROBED_PAIRS = 2000
@@ -43,9 +43,10 @@ class NeighbourResemblance:
     """Compares the numeric inputs and the targets of samples at some distance from each other.
 
     Args:
-        samples: rows of a table, or windows, whose last rows count. Others never resemble.
+        samples: rows of a table, or windows, whose last rows count. Other kinds of samples are
+            taken not to resemble each other.
         order: the indices of the samples, series after series and by time, [n].
-        classes: the class of each sample in that order, [n], or None.
+        classes: the class of each sample in `order`, [n], or None.
     """
 
     def __init__(self, samples: SampleSet, order: Integers, classes: Integers | None) -> None:
@@ -70,7 +71,8 @@ class NeighbourResemblance:
     def is_log(self) -> bool:
         """Return whether neighbours resemble in a third of the inputs, or in one and the target.
 
-        A table of independent rows may be sorted by its target and by one input; neither counts.
+        A table of independent rows may be sorted by its target and by one input; neither order
+        makes the table a log.
         """
         is_slow = self._correlate(self._period)[0] > MIN_RESEMBLANCE
         if is_slow.sum() >= max(2, len(is_slow) / 3):
@@ -81,7 +83,8 @@ class NeighbourResemblance:
         """Return the resemblance at a distance in samples, at most 1; about 0 if there is none.
 
         A model can copy a neighbour's target if that target is alike and some input identifies the
-        neighbour, so the lower of the two correlations counts. Without targets, the median does.
+        neighbour, so the lower of the two correlations counts. Without targets, the median of the
+        inputs' correlations counts.
         """
         distance += -distance % self._period
         inputs, targets = self._correlate(distance)
@@ -94,8 +97,9 @@ class NeighbourResemblance:
     def has_drift(self, series: Integers) -> bool:
         """Return whether an input or a target keeps rising, or falling, in the longest series.
 
-        Its medians in the fifths of that series must be in order, and the middle halves of its
-        values in the first and the last fifth must not overlap, which rules out a year's seasons.
+        The column's medians in the fifths of that series must be in order, and the middle halves of
+        its values in the first and the last fifth must not overlap, which rules out a year's
+        seasons.
 
         Args:
             series: the series of each sample, [n].
@@ -107,7 +111,9 @@ class NeighbourResemblance:
             return False
         values = np.hstack(self._read_values(members[_spread_positions(len(members))]), dtype=float)
         fifths = np.array_split(np.hstack([values, -values]), 5)
-        low, median, high = np.stack([np.quantile(one, (0.25, 0.5, 0.75), 0) for one in fifths], 1)
+        low, median, high = np.stack(
+            [np.quantile(fifth, (0.25, 0.5, 0.75), 0) for fifth in fifths], 1
+        )
         return bool(((np.diff(median, axis=0) > 0).all(0) & (low[-1] > high[0])).any())
 
     @cached_property
@@ -123,7 +129,7 @@ class NeighbourResemblance:
         return 1 + int(np.argmax(counts or [0]))
 
     def _correlate(self, distance: int) -> tuple[Floats, float | None]:
-        """Return the correlation of each varying input at a distance, and that of the targets."""
+        """Return each varying input's correlation at a distance, and the targets' correlation."""
         count = len(self._order) - distance
         if not len(self._columns) or count < _MIN_SAMPLES:
             return np.zeros(0), None

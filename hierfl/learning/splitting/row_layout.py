@@ -28,12 +28,12 @@ def locate_rows(origins: RowOrigins | None, count: int) -> tuple[Integers, Serie
     other are one series.
 
     Args:
-        origins: where the rows are from; None: they are one series, in their given order.
+        origins: where the rows are from; None: the rows are one series, in their given order.
         count: the number of rows.
 
     Returns:
         The indices of the rows in that order, their layout, and whether they were written in the
-        order of their times, as a log's are and dates of birth are not.
+        order of their times, as the rows of a log are, unlike rows with dates of birth.
     """
     positions = np.arange(count)
     # A user's task may have filtered the rows that a reader has returned.
@@ -63,7 +63,10 @@ def locate_rows(origins: RowOrigins | None, count: int) -> tuple[Integers, Serie
 
 
 def _order_times(times: Array | None, written: Integers) -> tuple[Array, bool]:
-    """Return times to sort by or NaN, and whether most rise, or fall, in the order `written`."""
+    """Return the times by which rows are sorted, or NaN, and whether they are the times of a log.
+
+    In a log, most times rise, or most times fall, in the order `written`.
+    """
     unknown = np.full(len(written), np.nan)
     if times is None:
         return unknown, False

@@ -86,10 +86,10 @@ def _check_rows_compatible(parts: Sequence[tuple[FileArray, ...]], files: Sequen
     to 1 in others.
     """
     for part, file in zip(parts[1:], files[1:], strict=True):
-        for place, (one, other) in enumerate(zip(parts[0], part, strict=True)):
+        for place, (first, other) in enumerate(zip(parts[0], part, strict=True)):
             kinds = {
-                array.dtype.kind if array.dtype.itemsize > 1 else "byte" for array in (one, other)
+                array.dtype.kind if array.dtype.itemsize > 1 else "byte" for array in (first, other)
             }
-            if one.shape[1:] != other.shape[1:] or (place == 0 and kinds == {"f", "byte"}):
-                rows = f"{one.dtype} {one.shape[1:]} and {other.dtype} {other.shape[1:]}"
+            if first.shape[1:] != other.shape[1:] or (place == 0 and kinds == {"f", "byte"}):
+                rows = f"{first.dtype} {first.shape[1:]} and {other.dtype} {other.shape[1:]}"
                 raise DataError(f"{files[0]} and {file}: their rows are different: {rows}")

@@ -100,7 +100,8 @@ class FoundFiles:
         files: all files of the format, sorted.
         train: the name of the file or folder in `root` with the training set; "": there is none.
         test: the name of the file or folder in `root` with the test set; None: there is none.
-        has_subfolders: whether there are further folders below that of a device or of a set.
+        has_subfolders: whether there are further folders below a device's folder, or below the
+            folder of the training or test set.
         devices: the subfolders of `root` that are taken for devices; (): all share the files.
         task: the task that the user has chosen; None: the reader proposes one.
         target: what the user wants to predict, such as a column; None: the reader proposes it.
@@ -123,7 +124,7 @@ class FoundFiles:
 
         Args:
             recursive: whether the patterns include subfolders.
-            suffix: the suffix of the files; "": that of the first file.
+            suffix: the suffix of the files; "": the suffix of the first file.
         """
         ending = ("**/*" if recursive else "*") + (suffix or self.files[0].suffix.lower())
 
@@ -144,7 +145,7 @@ class ReaderProposal:
         task: the built-in task that fits the files; None: the first of `Reader.tasks`.
         target: what is predicted, such as a column; None: nothing, or the reader has no choice.
         summary: what is learnt from what, such as "predict the folder's name from 40 clips";
-            "": `init` words it from the task, the columns and the key `window` in `data`.
+            "": `init` words the summary from the task, the columns and the key `window` in `data`.
         question: what the files leave open, with the option that decides it; "": nothing.
         target_choices: the values of `--target` that answer the question, for a terminal's prompt.
         data: further keys of the section `data`, such as `window`.
@@ -200,10 +201,10 @@ class Reader(ABC):
     """The built-in tasks that `hierfl init` accepts for the format; the first is the default."""
 
     has_class_folders: ClassVar[bool] = False
-    """Whether a file's folder names its class, so that `hierfl init` takes it for no device."""
+    """Whether a file's folder names its class; `hierfl init` then takes no folder for a device."""
 
     is_detected_in_project_folder: ClassVar[bool] = False
-    """Whether `hierfl init` takes such files for data in a folder with a project's other files."""
+    """Whether `hierfl init` takes the format's files for data among a project's other files."""
 
     default_model: ClassVar[str] = "mlp"
     """The built-in model that `hierfl init` proposes for supervised tasks."""
@@ -228,7 +229,10 @@ class Reader(ABC):
         """
 
     def find_damage(self, file: Path) -> str:
-        """Return why a file must be skipped, or "" if it is usable. By default, empty files are."""
+        """Return why a file must be skipped, or "" if the file is usable.
+
+        By default, only empty files are skipped.
+        """
         return empty_file_error(file)
 
     def find_files(self, root: Path) -> tuple[list[Path], list[Path]]:
@@ -251,10 +255,10 @@ class Reader(ABC):
         return replace(data, remarks=(*data.remarks, *warnings)) if warnings else data
 
     def list_used_files(self, root: Path) -> list[Path] | None:
-        """Return all files that `read` opens in a folder, so that the others can be named.
+        """Return all files that `read` opens in a folder, so that unused files can be named.
 
-        By default, these are the files of the options `files` and `test`. None means that they are
-        not known, as for a reader without these options; no file is then named as unused.
+        By default, these are the files of the options `files` and `test`. None means that the used
+        files are not known, as for a reader without these options; no file is then named as unused.
         """
         if not {"files", "test"} <= self.Settings.model_fields.keys():
             return None
@@ -265,7 +269,7 @@ class Reader(ABC):
         """Log the files that `find_damage` rejects, and return a summary; "" if there are none.
 
         Raises:
-            DataError: if their share exceeds `request.max_damaged_share`.
+            DataError: if the share of damaged files exceeds `request.max_damaged_share`.
         """
         files = self._match_files(request.root)
         return report_unreadable_files(
@@ -297,7 +301,7 @@ class Reader(ABC):
 
     @classmethod
     def select_files(cls, files: Sequence[Path]) -> Sequence[Path]:
-        """Return those of the recognized files that `hierfl init` uses; by default, all."""
+        """Return the files that `hierfl init` uses; by default, all files that were recognized."""
         return files
 
     @classmethod
@@ -332,7 +336,7 @@ class Reader(ABC):
         if is_rotated and getattr(self.settings, "rotated", True) is None:
             message += ". To read rotated logs, set data.dataset.csv.rotated: true"
         log.warning("%s", escape_unprintable(message))
-        # The names stay on the device, as those of damaged files do.
+        # The names stay on the device, as the names of damaged files do.
         return f"it does not use {format_count(len(unused), 'file')} in its folder; see its log"
 
     def _match_files(self, root: Path, excluded: Sequence[Path] = ()) -> list[Path]:

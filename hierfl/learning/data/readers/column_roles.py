@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 UNNAMED_COLUMN_PATTERN = re.compile(r"(Unnamed: \d+(\.\d+)?)?")
-"""Matches an empty column name, as of row numbers, and pandas' replacement, `Unnamed: 0`."""
+"""Matches an empty column name, as row numbers have, and pandas' replacement, `Unnamed: 0`."""
 
 LABEL_COLUMN_NAMES = ("label", "class", "target", "y", "category", "species", "state", "status")
 """Common names of the label column, in order of preference."""
@@ -39,7 +39,7 @@ class ColumnRoles:
     incomplete_columns: Sequence[str] = ()
 
     def exclude(self, reasons: Mapping[str, str]) -> ColumnRoles:
-        """Return the roles without some features, given the reason for each."""
+        """Return the roles without some features; `reasons` says by name why each is excluded."""
         features = [name for name in self.features if name not in reasons]
         return replace(self, features=features, excluded={**self.excluded, **reasons})
 

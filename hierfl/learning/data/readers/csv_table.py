@@ -1,4 +1,11 @@
-"""Reads the rows of a node's CSV files as training samples."""
+"""Reads the rows of a node's CSV files as training samples.
+
+A node's tables can have words, missing values, several time series and damaged files, but a model
+needs complete arrays of numbers. `read_csv` chooses the columns and parses the training and the
+test files. For each of these two splits, it then fills in or drops missing values, orders the rows
+by series, and makes a sample of each row or of each window of rows. The package `hierfl.tables`
+parses the files, and `RowSelection` counts and reports the rows that give no sample.
+"""
 
 from __future__ import annotations
 
@@ -141,13 +148,13 @@ class CsvReader(Reader):
         changes["categories"] = tuple(inputs.facts.categories) or None
         changes |= _get_trained_reader_settings(inputs.facts)
         if inputs.is_model_folder and table.dialect.separator != self.settings.delimiter:
-            # The stored decimal sign is that of a device's files, which have another dialect.
+            # The stored decimal sign was set for a device's files, which have another dialect.
             changes["decimal"] = None
         return changes, has_targets
 
 
 def _find_table_files(settings: Csv, root: Path) -> list[list[Path]]:
-    """Return the files for training, and those for evaluation if any."""
+    """Return the files for training, and the files for evaluation if there are any."""
     # No file is skipped here: whether a table is damaged shows only when it is parsed.
     return train_test_files(
         root, settings.files, settings.test, lambda _: "", bool(settings.rotated)
@@ -334,7 +341,7 @@ def _convert_targets(cells: Array, are_classes: bool) -> torch.Tensor | None:
 def _report_damage(
     files: Sequence[CsvFile], unreadable: Mapping[str, str], total: int, max_share: float
 ) -> list[str]:
-    """Return remarks about unreadable files, and lines of others; see `report_unreadable_files`."""
+    """Return remarks about unreadable files and skipped lines; see `report_unreadable_files`."""
     warning = report_unreadable_files(unreadable, total, max_share)
     remarks = [warning] if warning else []
     if skipped_lines := sum(file.source.skipped_lines for file in files):
@@ -411,7 +418,7 @@ def _select_columns(
 def _choose_feature_names(
     files: Sequence[CsvFile], settings: Csv, uses_past_targets: bool, window: int | None
 ) -> list[str]:
-    """Return the names of the features: those of the option `features`, or else the default ones.
+    """Return the names of the features, from the option `features` or else by default.
 
     By default, all named columns are features, except the targets and the columns that identify a
     row's series and time. With `uses_past_targets`, as in a forecast, targets are features too. The
@@ -513,7 +520,7 @@ class _CsvSplitRows:
     """The parsed rows of one split: of the training files, or of the test files.
 
     Args:
-        files: the files.
+        files: the split's files.
         settings: the settings of the reader.
         columns: the features and the targets.
         feature_count: the number of features.
@@ -522,14 +529,14 @@ class _CsvSplitRows:
         unreadable: see `read_skipping_unreadable`.
 
     Attributes:
-        rows: the rows, [n, f + k].
+        rows: the rows with f features and k targets, [n, f + k].
         low: the minimum of each column before rounding to `dtype`, float64 [f + k].
-        high: the maximum, likewise.
-        recordings: those of the rows that `clean_and_order_rows` has returned.
-        row_origins: where each of these rows is from; empty with `window`.
-        order: the index that each of these rows had in `rows`; empty if all have kept theirs.
-        times: the time of each of these rows in seconds or NaN, if they are grouped into series and
-            one has a time; else None.
+        high: the maximum of each column before rounding to `dtype`, float64 [f + k].
+        recordings: the recordings of the kept rows, which `clean_and_order_rows` has returned.
+        row_origins: the file, series and time of each kept row; empty with `window`.
+        order: the index that each kept row had in `rows`; may be empty if no index has changed.
+        times: the time of each kept row in seconds or NaN, if the rows are grouped into series and
+            at least one row has a time; else None.
         skipped_check: what is assumed about the order of the rows, but could not be checked.
     """
 
@@ -668,7 +675,7 @@ class _CsvSplitRows:
         return LeftOutRows(len(self.rows), labels, classes)
 
     def _classify_cells(self, series: Sequence[Array]) -> Array | None:
-        """Return each cell's `CellOrigin`, before any is filled in; None if all are measured."""
+        """Return each cell's `CellOrigin`, before filling; None if all cells are measured."""
         held = self._held_origins
         if not self._fills_missing:
             return held
@@ -679,7 +686,10 @@ class _CsvSplitRows:
         return np.where(is_known, held, filled)
 
     def _fill_targets(self, series: Sequence[Array], origins: Array) -> None:
-        """Fill in targets, so that windows span their rows; mark them, so that none is scored."""
+        """Fill in missing targets, so that windows can span their rows.
+
+        The filled-in targets are marked in `origins`, so that no metric scores them.
+        """
         targets = self.rows[:, self._feature_count :]
         target_origins = origins[:, self._feature_count :]
         is_short_pause = np.isnan(targets) & (target_origins != CellOrigin.OUTAGE)

@@ -27,7 +27,7 @@ def parse_file_class(file: Path, class_from: str) -> str:
         file: the file.
         class_from: `folder`: the name of its folder. `name`: its name up to the first dot, without
             a number at the end. `name:N`: the Nth part of its name between `_`, `-`, `.` and
-            spaces, likewise.
+            spaces, also without a number at the end.
 
     >>> file = Path("walk/anna_sit_03.csv")
     >>> [parse_file_class(file, rule) for rule in ("folder", "name", "name:2", "name:3", "name:4")]
@@ -80,7 +80,7 @@ def number_file_classes(
 
 
 def have_known_class(files: Sequence[Path], class_from: str | None, facts: Facts) -> bool:
-    """Return whether any file has a class of a trained model; if none has, they are unlabelled."""
+    """Return whether any file has a class of a trained model; if not, the files are unlabelled."""
     known = {normalize_class_name(str(label)) for label in facts.labels}
     return class_from is not None and any(
         normalize_class_name(parse_file_class(file, class_from)) in known for file in files
@@ -88,7 +88,7 @@ def have_known_class(files: Sequence[Path], class_from: str | None, facts: Facts
 
 
 def list_classes(files: Sequence[Path], class_from: str) -> list[str]:
-    """Return the sorted classes of some files; [] unless each has one, and there are several."""
+    """Return the sorted classes of some files; [] if a file has no class, or all have the same."""
     names = {parse_file_class(file, class_from) for file in files}
     return sorted(names) if len(names) > 1 and all(names) else []
 
@@ -96,8 +96,9 @@ def list_classes(files: Sequence[Path], class_from: str) -> list[str]:
 def find_name_rules(files: Sequence[Path]) -> list[str]:
     """Return the values of `class_from` that find classes in the names of files, for `init`.
 
-    A class is a word, not a number, and has two files or more. Of rules that divide the files
-    alike, the first is returned; the whole name does not count if its parts divide them otherwise.
+    A class is a word, not a number, and has two files or more. Of several rules that divide the
+    files alike, the first rule is returned; the whole name does not count if its parts divide the
+    files otherwise.
     """
     rule_by_division: dict[tuple[int, ...], str] = {}
     for rule in ("name", *(f"name:{part + 1}" for part in range(_MAX_NAME_PARTS))):
@@ -114,7 +115,7 @@ def find_name_rules(files: Sequence[Path]) -> list[str]:
 
 
 def are_numbered_names(names: Sequence[str]) -> bool:
-    """Return whether names differ only in their digits, as those of devices and of days do.
+    """Return whether names differ only in their digits, as the names of devices and of days do.
 
     >>> [are_numbered_names(names) for names in (["pi-1", "pi-10"], ["yes", "no"], ["0", "1"])]
     [True, False, False]
@@ -124,7 +125,7 @@ def are_numbered_names(names: Sequence[str]) -> bool:
 
 
 def is_class_rule(text: str | None) -> bool:
-    """Return whether a text, such as that of `--target`, is a value of `class_from`."""
+    """Return whether a text, such as the value of `--target`, is a value of `class_from`."""
     return re.fullmatch(CLASS_SOURCE_PATTERN, text or "") is not None
 
 

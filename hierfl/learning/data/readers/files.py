@@ -70,14 +70,14 @@ def filter_visible_paths(paths: Iterable[Path], root: Path, pattern: str = "") -
 
     Args:
         paths: paths below `root`.
-        root: the folder of the data, which may itself be in a hidden one.
+        root: the folder of the data, which may itself be in a hidden folder.
         pattern: the glob pattern that found the paths. Hidden names that it spells out, as in
             `.old/*`, are kept.
     """
     hidden_patterns = [step for step in Path(pattern).parts if is_hidden(step)]
 
     def is_visible(step: str) -> bool:
-        return not is_hidden(step) or any(fnmatchcase(step, one) for one in hidden_patterns)
+        return not is_hidden(step) or any(fnmatchcase(step, hidden) for hidden in hidden_patterns)
 
     return [path for path in paths if all(map(is_visible, path.relative_to(root).parts))]
 
@@ -138,7 +138,7 @@ def find_matching_files(
 def drop_absent_folders(pattern: str, root: Path) -> str:
     """Return a pattern without the folders at its start that `root` does not have.
 
-    New files for a model need not lie in a folder such as `train`, as those of its training do.
+    New files for a model need not lie in a folder such as `train`, as its training files do.
     """
     first, separator, rest = pattern.partition("/")
     if not (first and separator) or first in (".", "..") or "**" in first:
@@ -261,7 +261,7 @@ def train_test_files(
     find_damage: DamageCheck = empty_file_error,
     rotated: bool = False,
 ) -> list[list[Path]]:
-    """Return the files for training, and those for evaluation if any, without damaged ones.
+    """Return the files for training, and any files for evaluation, without damaged files.
 
     If all files of a split are damaged, they are kept, so that reading them reports the cause.
 

@@ -204,8 +204,8 @@ class ImageFolderDataset(Dataset[Any]):
     def drop_unreadable_images(self, max_share: float) -> str:
         """Remove unreadable images, and return a summary with their count; "" if none.
 
-        In a large folder, evenly spaced images are decoded first. The others are checked only if an
-        unreadable image has been found.
+        In a large folder, evenly spaced images are decoded first. The other images are checked only
+        if an unreadable image has been found.
 
         Args:
             max_share: the share of images that may be unreadable, from 0 to 1.

@@ -1,4 +1,9 @@
-"""Gives the windows of labelled recordings the one class of their own rows."""
+"""Gives each window of a labelled recording one class, which all rows of the window share.
+
+In activity recognition, a window is classified by its own rows, instead of predicting a later row.
+The class comes from a column, and a series is then cut wherever that column changes, or from the
+folder or the name of the window's file.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,9 @@ def split_at_class_changes(
 
 
 def add_file_classes(data: Data, class_from: str, request: ReadRequest) -> Data:
-    """Return windows without targets with the class of each one's file; see `parse_file_class`.
+    """Return data in which each window has its file's class as target; see `parse_file_class`.
+
+    The windows in `data` have no targets yet.
 
     Raises:
         DataError: if a file has no class.

@@ -1,6 +1,7 @@
 """The built-in readers, and the lookup of a reader by its name in a topology.
 
-This is not in `__init__.py` because readers import torch, and ONNX models use the package without.
+The registry is not in `__init__.py` because readers import torch, and ONNX models use the package
+without torch.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ from hierfl.learning.runtime.user_code import (
 
 
 class _LazyReaders(UserDict[str, Any]):
-    """Holds reader classes or "module:Class" in this package, which is imported when it is read."""
+    """Maps formats to reader classes; a value "module:Class" is imported when it is looked up.
+
+    The module's name is relative to this package.
+    """
 
     def __getitem__(self, name: str) -> Any:
         entry = self.data[name]

@@ -1,4 +1,9 @@
-"""Decides which rows of tables give samples, and reports the others."""
+"""Decides which rows of tables give samples, and reports the rows that are left out.
+
+Real logs have rows with missing values, outages, and values that hierfl has filled in ("made up").
+A model that is scored on made-up values looks better than it is. `RowSelection` leaves such samples
+out, counts them by reason, and warns where too many would be lost.
+"""
 
 from __future__ import annotations
 
@@ -53,13 +58,13 @@ class RowSelection:
 
     Args:
         settings: the settings of the reader.
-        names: the names of the features, and then those of the targets.
+        names: the names of the features, and then the names of the targets.
         feature_count: the number of features.
         left_out: counts the rows, which are in the order in which they were read.
         scores_inputs: whether the metrics compare with the features, as in a reconstruction.
 
     Attributes:
-        scores_inputs: as given.
+        scores_inputs: whether the metrics compare with the features.
     """
 
     def __init__(
@@ -84,7 +89,10 @@ class RowSelection:
         self._warnings: list[str] = []
 
     def skip_anomalies(self, source: Path, is_anomaly: Array) -> None:
-        """Leave out the rows, bool [n], that the label marks; raise a DataError if it marks all."""
+        """Leave out the rows, bool [n], that `csv.anomaly_label` marks as anomalies.
+
+        A DataError is raised if all rows are marked.
+        """
         label = self._settings.anomaly_label
         if len(is_anomaly) and is_anomaly.all():
             raise DataError(
@@ -100,11 +108,13 @@ class RowSelection:
     def skip_late_targets(
         self, windows: WindowSamples, is_late: Array, order: Array
     ) -> WindowSamples:
-        """Return the windows without a gap before their target, which would be for a later time.
+        """Return the windows that have no gap in time before their target.
+
+        After a gap, the target would be further ahead than the horizon says.
 
         Args:
             windows: the windows of a forecast.
-            is_late: for each of their rows, whether it follows a gap.
+            is_late: for each row of `windows`, whether the row follows a gap.
             order: see `select_windows`.
 
         Raises:
@@ -124,7 +134,11 @@ class RowSelection:
     def note_omitted_transitions(
         self, whole: Sequence[Sequence[int]], parts: Sequence[Sequence[int]], window: int
     ) -> None:
-        """Warn if many windows are lost, given the lengths around `split_at_class_changes`."""
+        """Warn if many windows are left out because the class changes within them.
+
+        `whole` has each series' segment lengths before `split_at_class_changes`, and `parts` has
+        the lengths afterwards. `window` is the number of rows in a window.
+        """
         answered, scored = (
             sum(max(0, rows - window + 1) for rows in chain(*lengths)) for lengths in (whole, parts)
         )
@@ -140,7 +154,7 @@ class RowSelection:
         Args:
             missing: the cells that lack a needed value, bool [n, f + k].
             origins: the `CellOrigin` of each cell, [n, f + k]; None if all are measured.
-            has_window: whether a row that gives no sample can still be an input of later ones.
+            has_window: whether a row that gives no sample can still be an input of later samples.
         """
         self._left_out.add(
             np.asarray(missing.any(1)),
@@ -169,7 +183,7 @@ class RowSelection:
     def select_windows(
         self, windows: WindowSamples, lengths: Sequence[Sequence[int]], order: Array
     ) -> WindowSamples:
-        """Return the windows whose target was measured; count the rows that fit into none.
+        """Return the windows whose target was measured; count the rows that fit no window.
 
         Args:
             windows: the windows over the kept rows.
@@ -190,7 +204,7 @@ class RowSelection:
             is_filled = filled_before[ends] > filled_before[(ends - windows.length).clip(0)]
         elif windows.horizon or not self._left_out.labels:
             is_filled = self._has_filled_target[self._sample_rows]
-        else:  # the class is that of all rows, not of a single reading
+        else:  # the class belongs to all rows of the window, not to a single reading
             return windows
         skips = self._skip_filled_samples(self._sample_rows, is_filled)
         self.mark_filled_inputs(windows.rows, order)
@@ -204,7 +218,7 @@ class RowSelection:
 
         Args:
             table: the kept rows.
-            order: for each of them, its index among the rows that were read.
+            order: for each kept row, its index among the rows that were read.
         """
         filled = self._filled_inputs
         if isinstance(table, TableSamples) and filled is not None and self._keeps_filled_inputs:
@@ -237,7 +251,7 @@ class RowSelection:
             self._left_out.add(rows, reason, always_warns=True)
 
     def _skip_filled_samples(self, rows: Array, is_filled: Array) -> bool:
-        """Leave out the samples of `rows[is_filled]` if that is possible; return whether it is."""
+        """Leave out the samples of `rows[is_filled]` if possible; return whether they are gone."""
         reason = "whose target only repeats an earlier reading"
         max_share = 1.0
         if self.scores_inputs:

@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 SOUND_KEY = "data.dataset.sound"
 
 _FEATURES_VERSION = 2
-"""Is part of the names of cached features; raise it if `compute_log_mel` gives other numbers."""
+"""The version in the names of cached features; raise it if `compute_log_mel` changes results."""
 
 _CHECKSUM_BYTES = 32
 
@@ -115,7 +115,7 @@ class SoundReader(Reader):
 
     def adapt_settings(self, inputs: ModelInputFiles) -> tuple[dict[str, Any], bool]:
         changes, has_targets = super().adapt_settings(inputs)
-        # New clips are seen once, and need not be arranged like those of the training.
+        # New clips are seen once, and need not be arranged like the training clips.
         changes["cache"] = False
         if inputs.file_name is None:
             changes["files"] = None
@@ -130,7 +130,8 @@ class SoundReader(Reader):
 def locate_pieces(frames: int, piece_frames: int) -> npt.NDArray[np.int64]:
     """Return the first frame of each piece of a clip that has at least one piece's frames.
 
-    Pieces follow each other. A rest of a tenth of a piece or more gets one that ends with the clip.
+    Pieces follow each other. If a tenth of a piece or more remains, a further piece ends with the
+    clip.
 
     >>> [locate_pieces(frames, 49).tolist() for frames in (49, 53, 54, 99)]
     [[0], [0], [0, 5], [0, 50]]
@@ -149,7 +150,8 @@ def list_piece_seconds(pieces: WindowSamples) -> npt.NDArray[np.float64]:
 def _describe_uneven_padding(pieces: SoundPieces, labels: Sequence[str], settings: Sound) -> str:
     """Return a warning if one class is padded far more than another; otherwise "".
 
-    No padding hides that a trimmed sound begins with its piece, or that it has no background.
+    No kind of padding can hide that a trimmed sound begins where its piece begins, or that the
+    sound has no background. A model could tell the classes apart by these signs.
     """
     classes = pieces.get_targets()
     if classes is None:

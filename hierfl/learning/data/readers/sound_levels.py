@@ -23,13 +23,14 @@ MIN_STANDARD_ERRORS = 2.5
 """How clearly absolute levels must be better, in McNemar's test."""
 
 MIN_LOST_SHARE = 0.25
-"""The share of one class's clips that relative levels must cost."""
+"""The share of one class's clips that relative levels must lose, compared with absolute levels."""
 
 
 def need_absolute_levels(files: Sequence[Path], settings: Sound) -> bool:
     """Return whether `levels: relative` confuses classes, such as a fan at two loudnesses.
 
-    The first piece of some clips is given the class of its nearest neighbour, with either levels.
+    The first piece of some clips is given the class of its nearest neighbour, once with absolute
+    and once with relative levels.
     """
     pieces, classes = _load_first_pieces(files, settings.model_copy(update={"levels": "relative"}))
     if not pieces:

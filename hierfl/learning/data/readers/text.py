@@ -74,7 +74,7 @@ class TextReader(Reader):
 def read_text(settings: TextFiles, root: Path) -> Data:
     """Cut text files into byte sequences, uint8 [n, length], dropping each file's remainder.
 
-    The bytes are those of the text in UTF-8, without a byte order mark.
+    The text is encoded in UTF-8, without a byte order mark.
 
     Raises:
         DataError: if there are no such files, or if all are too short.
