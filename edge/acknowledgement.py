@@ -41,11 +41,11 @@ class AckMerger:
         """Return the edge's acknowledgement of a base.
 
         Args:
-            devices: has sent the base, and holds the answers.
+            devices: the coordinator that has sent the base to the devices, and holds their answers.
             opening: the edge's contribution to the round's opening.
             references: see `Base.references`.
-            evaluate: whether the parent has asked for an evaluation. With `secure-sum`, that takes
-                another exchange with the devices.
+            evaluate: whether the parent has asked for an evaluation. With `secure-sum`, an
+                evaluation takes another exchange with the devices.
         """
         ack = BaseAck(
             hash=devices.hash,

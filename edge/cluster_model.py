@@ -56,7 +56,7 @@ class ClusterModel:
         return self._hash
 
     def hash_during(self, work: Callable[[], None]) -> None:
-        """Call `work`, which must not replace the base, and compute `hash` meanwhile."""
+        """Compute the base's hash while the function `work` runs, which must not replace it."""
         self._hash = hash_model_during(self.weights, work)
 
     def apply_base(self, base: Base, is_first_round: bool) -> None:
@@ -75,7 +75,7 @@ class ClusterModel:
         self.sends_model = bool(base.change and base.model)
 
     def continue_finished_run(self, base: Base) -> None:
-        """Take the rate of a round that extends a finished run, and any model that it brings."""
+        """Take the learning rate, and any model, from a base that extends a finished run."""
         if base.change and base.model:
             self._set_weights(view_finite_vector(base.model, self.weights.size).copy())
         self.message = replace(self.message, lr=base.lr)

@@ -1,6 +1,7 @@
 """Enrolment at an edge or region: merges the children's data summaries (`Facts`) before a run.
 
-The merged summary goes to the parent, and the parent's summary of all nodes' data to the children.
+The merged summary goes to the parent, and the parent's summary of all nodes' data goes to the
+children.
 """
 
 from __future__ import annotations

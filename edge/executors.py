@@ -26,7 +26,7 @@ class LazyExecutor:
         self._waiting: deque[Callable[[], None]] = deque()
 
     def submit(self, function: Callable[[], T]) -> Callable[[], T]:
-        """Queue a function; the returned function runs the queue up to it, and gives its result."""
+        """Queue a job; return a function that runs the queue up to the job and gives the result."""
         future: Future[T] = Future()
 
         def run() -> None:

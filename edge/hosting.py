@@ -36,7 +36,7 @@ class UplinkWatcher:
     Args:
         after: seconds without the parent, after which the devices are released.
         release: sends the devices to other edges.
-        admit: admits them again.
+        admit: admits the devices again.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ def release_while_cut_off(
 ) -> Iterator[None]:
     """During enrolment, tell devices to try other edges after `after` seconds without the parent.
 
-    Their open calls stay, so the enrolment goes on at once if the parent comes back.
+    The devices' calls stay open, so the enrolment goes on at once if the parent comes back.
     """
 
     def release() -> None:

@@ -68,7 +68,7 @@ log = logging.getLogger(__name__)
 class EdgeProcess(EdgeShell):
     """One run of an edge that counts votes, or of a region above such edges.
 
-    The arguments are those of the function `run` of this module.
+    The function `run` of this module describes the arguments.
 
     Attributes:
         took_part: whether the node has opened its link to its children; set by `serve`.

@@ -1,8 +1,8 @@
 """Collects the devices' metrics as a secure sum, in two exchanges after they have a base.
 
 First each device sends a public key and the shapes of its arrays. The edge then names the devices
-that have replied, and each sends its masked values. If one is lost in between, the others refuse a
-sum without it, and the cluster has no result this time.
+that have replied, and each sends its masked values. If a device is lost in between, the others
+refuse a sum without that device, and the cluster has no result this time.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from hierfl.units import join_names
 log = logging.getLogger(__name__)
 
 MAX_ATTEMPTS = 2
-"""A device that is started again during a sum has lost its key, and needs another attempt."""
+"""How often a sum is tried: a device that restarts during a sum has lost its key for the sum."""
 
 
 @dataclass

@@ -2,8 +2,8 @@
 
 Without overlap, an edge waits between two rounds until the cloud has received all reports and has
 sent the next base. With `overlap: {rounds: 1}` the average arrives one round late. Let b_t be the
-cloud's base of round t, s_t the model from which edge q starts it, and m_t the sum of its decisions
-in it:
+cloud's base of round t, s_t the model from which edge q starts it, and m_t the sum of the edge's
+decisions in that round:
 
     s_1 = b_1,   s_{t+1} = b_t + m_t          b_{t+1} = b_t + change(reports of round t)
 

@@ -1,4 +1,9 @@
-"""Which devices are at an edge in a round: its own, less those that have moved, plus its guests."""
+"""Which devices are at an edge in a round: its own, less those that have moved, plus its guests.
+
+With `failover` or `mobility`, a device can vote at another edge than its own, where it is a guest.
+The parent of the edges decides this for each round, and sends its decision, a `DevicePlacement`,
+with the round's starting model (the base).
+"""
 
 from __future__ import annotations
 

@@ -49,7 +49,8 @@ class PresentDeviceSampler:
         Args:
             round_: the round.
             names: the devices that are placed at the edge.
-            choose: returns the positions of the devices that it chooses among the given ones.
+            choose: a function that chooses among the given devices, and returns the positions of
+                the chosen devices.
         """
         config = self._config
         if round_ in self._recorded:

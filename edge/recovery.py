@@ -1,7 +1,7 @@
 """How an edge goes back to a checkpoint, and what it keeps for devices that have gone back.
 
 A checkpoint holds the edge's state at a round's start. A device that is restarted at the end of a
-round must repeat it to restore its momentum, so the edge also keeps that round's decisions.
+round must repeat that round to restore its momentum, so the edge also keeps that round's decisions.
 """
 
 from __future__ import annotations
@@ -151,7 +151,7 @@ class ClusterRecovery:
         return Redo(examples, devices, decisions, opening, max_examples)
 
     def count_recovery_bytes(self, devices: int) -> int:
-        """Return the bytes that bring back one of `devices` devices: a model, and decisions."""
+        """Return the bytes that one device of a cluster needs to recover: a model and decisions."""
         algorithm = self._model.plan.algorithm
         return 4 * algorithm.layout.d + self._max_lost_steps * algorithm.decision_size(devices)
 

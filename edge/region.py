@@ -212,7 +212,8 @@ class RegionNode(InnerNodeFollower):
     ) -> None:
         """Prepare the change that takes the children to the parent's next base, `model`.
 
-        `rounded` is the result of the parent's change alone; it differs only below another region.
+        `rounded` is the result of the parent's change alone; `rounded` differs from `model` only
+        below another region.
         """
         state = rounds.state
         rounds.encode_correction()

@@ -32,7 +32,7 @@ class ClusterAccount:
         self._send_progress = send_progress
         self._record_round = record_round
         self._begun_round: RoundRecord  # without steps
-        # Counts in addition to the grid's: those of earlier processes, and abstentions.
+        # What the grid does not count: the counts of earlier processes, and abstentions.
         self._traffic = TwoWayTraffic.from_list([])
         self._faults = FaultCounts()
 
@@ -63,11 +63,11 @@ class ClusterAccount:
         )
 
     def record_skipped_round(self, run: str) -> None:
-        """Record the round of `begin_round` as one without steps."""
+        """Record that the round which `begin_round` has noted had no steps."""
         self._record_round(run, self._begun_round)
 
     def record_finished_round(self, run: str, voting: VotingRound) -> None:
-        """Record the round of `begin_round` with its voters and decisions."""
+        """Record the voters and decisions of the round that `begin_round` has noted."""
         self._faults += FaultCounts(abstained=voting.abstained)
         decisions = [compute_decision_crc(decision) for decision in voting.journal.decisions]
         record = replace(self._begun_round, voters_by_step=voting.electorates, decisions=decisions)

@@ -118,7 +118,7 @@ class VotingRound:
 
     @property
     def patient(self) -> bool:
-        """Whether a step waits for every connected device beyond its timeout: never here."""
+        """False: in this class, no step waits beyond its timeout for every connected device."""
         return False
 
     def voters(self) -> set[int]:
@@ -266,7 +266,7 @@ class VotingRound:
         )
 
     def _collect_quantities(self, at: Step) -> Quantities:
-        """Return the means of the devices' quantities, and those of the edge."""
+        """Return the means of the devices' quantities, and the edge's own quantities."""
         by_device = self._device_quantities
         measured = self._algorithm.measure_edge(self._state, at)
         means = average_quantities(

@@ -17,7 +17,7 @@ coordinates in which one device alone has large gradients, as for a class that o
 `clip-norm` keeps these, but lets a dishonest device put its whole norm into a few coordinates.
 `trust` uses a device's history and not only its last ballot, so it rarely leaves out an honest one.
 `median` (Yin et al. 2018, arXiv 1803.01498) removes what only one device has. `nearest` (Allouah et
-al. 2023, arXiv 2302.01772) first mixes that into the vectors of the neighbours.
+al. 2023, arXiv 2302.01772) first mixes what only one device has into the vectors of the neighbours.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class BallotAggregator:
         )
 
     def clip_scale_readers(self, d: int, scales: Sequence[SliceReader]) -> list[SliceReader]:
-        """Do the same as `clip_scales`, but keep at most one vector of d values in memory."""
+        """Clip the devices' scales as `clip_scales` does, with at most one d-vector in memory."""
         if self.method == "clip-norm":
             wholes = (read(slice(0, d)) for read in scales)
             factors = robust.compute_norm_factors(wholes, CLIP_FACTOR)

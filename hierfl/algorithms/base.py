@@ -103,7 +103,8 @@ class Step:
         devices: at a device, the number of its cluster's devices that take part. Otherwise 1.
         zeros: the setting `algorithm.zeros`.
         regrouped: at edges and their parent, whether devices have moved or nodes have been missing
-            since the last round, so that the edges' weights differ from those of earlier rounds.
+            since the last round, so that the edges' weights differ from their weights in earlier
+            rounds.
         participants: at an edge that holds a vote, the devices that take part in the round, by
             their position in `EdgeRound.add`; a device's index here is its `device`. Otherwise ().
     """
@@ -281,10 +282,13 @@ class Algorithm(ABC):
     """
 
     option_defaults: ClassVar[Mapping[str, AlgorithmOptionValue]] = {}
-    """The keys of `algorithm.options` with their defaults, in addition to those of base classes."""
+    """The keys of `algorithm.options` with their defaults; the keys of base classes apply too."""
     _later_option_defaults: ClassVar[Mapping[str, AlgorithmOptionValue]] = {}
-    """The options that a built-in algorithm has gained after its first release. A subclass may
-    have one of the same name, and a copy of `option_defaults` must not look like that."""
+    """The options that a built-in algorithm has gained after its first release.
+
+    A subclass may have its own option of the same name. These options are kept apart, so that a
+    subclass that copies `option_defaults` does not seem to have such an option of its own.
+    """
     ballot_format: BallotFormat | None = None
     """How `channel` and `faults.colluding` read a ballot. "signs": it ends with a packed sign for
     each coordinate. "float32": it is a vector of that type. None: they cannot read it. A class with
@@ -312,7 +316,7 @@ class Algorithm(ABC):
     counts_steps: ClassVar[bool] = False
     """Whether a report is the exact sum of a round's steps, and `change` reads their number from
     `WeightedReport.steps`. `round_time` requires this; a class with a `change` of its own does not
-    inherit it."""
+    inherit this flag."""
 
     def __init_subclass__(cls) -> None:
         """Give names to the lengths that `sizes` returns, which may be a plain tuple."""
@@ -377,7 +381,8 @@ class Algorithm(ABC):
     def figures(self, ballot: bytes) -> np.ndarray:
         """Return the floats in a device's ballot, such as scales, as float64; default: none.
 
-        With `secure-sum`, the edge gets their sum over the devices, along with that of `integers`.
+        With `secure-sum`, the edge gets the sum of these floats over the devices, along with the
+        sum of the results of `integers`.
         """
         return np.zeros(0)
 
@@ -511,14 +516,14 @@ class Algorithm(ABC):
     def decision_size(self, ballots: int) -> int:
         """Return the usual bytes of an edge's reply in a step in which `ballots` devices vote.
 
-        By default it does not depend on this number.
+        By default the size does not depend on the number of voters.
         """
         return self.sizes().decision
 
     def report_size(self, ballots: int) -> int:
         """Return the usual bytes of an edge's result of a round, with `ballots` voters per step.
 
-        By default it does not depend on this number.
+        By default the size does not depend on the number of voters.
         """
         return self.sizes().report
 

@@ -7,10 +7,11 @@ common to a cluster, and ballots are small integers. In a step, with the residua
     device k:   ballot q = round(e L / 4 S), limited to [-L, L];   e <- e - (4 S / L) q
     edge:       the mean of the ballots is (4 S / L) sum_k q / K
 
-L is the largest for which the sum of the ballots has 8 bits. In a matrix, S_ij = r_i c_j / mean(c),
-with the means r and c of the cluster's |e| over its rows and columns, as they were in the first
-step of the round before. Devices send them in that step, and the edge gets their sum. In its first
-round, a device uses its own means, and the edge averages them.
+L is the largest integer for which the sum of the ballots has 8 bits. In a matrix, S_ij = r_i c_j /
+mean(c), with the means r and c of the cluster's |e| over its rows and columns, as they were in the
+first step of the round before. Devices send their means in that step, and the edge gets the sum of
+the means. In its first round, a device uses its own means, and the edge averages the devices'
+means.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ MAX_CORRECTION_MAGNITUDE = float(np.finfo(np.float32).max) / 4
 class DCHierSignSGD(HierSignSGD, RoundOpening):
     """Like `hier-signsgd`, with a correction of clusters' drift, measured in each round.
 
-    A round starts with four additional payloads; the others are those of HierSignSGD.
+    A round starts with four additional payloads; all other payloads are as in HierSignSGD.
 
     `algorithm.options`: `correction_batches` (default 4) is the number of minibatches in a device's
     contribution. `correction_bits` (4 to 8, default 4) are the bits per coordinate of the

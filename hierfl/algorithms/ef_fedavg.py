@@ -48,9 +48,9 @@ class EFFedAvg(EFSignSGD, LocalSteps):
 
     Ballots, decisions and by default also changes are payloads of `factored-sign`.
 
-    `algorithm.options`: those of EFSignSGD; `local_steps` (default 5), a device's steps between two
-    ballots; `local_optimizer` (sgd or adam, default sgd); and `outer_momentum` (default 0.5), a.
-    `algorithm.tie` is ignored.
+    `algorithm.options`: the options of EFSignSGD; `local_steps` (default 5), a device's steps
+    between two ballots; `local_optimizer` (sgd or adam, default sgd); and `outer_momentum` (default
+    0.5), the factor a of the module's formulas. `algorithm.tie` is ignored.
 
     Raises:
         ConfigError: if an option is unknown or out of range.

@@ -17,7 +17,7 @@ all its samples, not by those that took part. If the weights change, because dev
 nodes are missing, the edges send Q4 of their whole new C_q, and the cloud forms the mean anew.
 
 The scales S are sent once per round. The Lion step is from Chen et al. 2023 (arXiv 2302.06675). The
-correction is that of SCAFFOLD (arXiv 1910.06378) between edges, with quantized messages;
+correction is SCAFFOLD's (arXiv 1910.06378), applied between edges, with quantized messages;
 `region_drift` extends it to regions.
 """
 
@@ -65,7 +65,7 @@ Beyond it, each step computes them from the row and column means."""
 
 
 def compute_correction_gain(steps: int, lr: np.float32) -> np.float32:
-    """Return G, the factor of a drift correction that is renewed after so many steps."""
+    """Return G, the factor of a drift correction that is renewed after `steps` steps."""
     return 1 / (1 + DRIFT_CORRECTION_DAMPING * np.float32(steps) * lr)
 
 
@@ -114,8 +114,8 @@ class EFLion(Algorithm):
     def ballot(self, state: State, gradient: np.ndarray, at: Step) -> bytes:
         """Add the gradient to the error-feedback residual, and return its packed signs.
 
-        In a round's first step, they are preceded by the scales (magnitudes) that these signs stand
-        for in the whole round.
+        In a round's first step, the signs are preceded by the scales (magnitudes) that these signs
+        stand for in the whole round.
         """
         residual = state["residual"]
         for block in iter_cache_blocks(residual):
@@ -178,7 +178,8 @@ class EFLion(Algorithm):
     def change(self, state: State, reports: Sequence[WeightedReport], at: Step) -> Change:
         """Return -lr times the weighted mean of the edges' tallies (sums of sign decisions).
 
-        The payload for the edges moves the global control variate towards the mean of their own.
+        The payload for the edges moves the global control variate towards the mean of the edges'
+        own control variates.
         """
         d = self.layout.d
         steps = [report.steps or self.settings.steps for report in reports]
@@ -196,7 +197,7 @@ class EFLion(Algorithm):
             state["mean"][block] += mean_delta
         # With regions, the target depends on other tiers, too.
         edges = b"" if self.settings.corrects_regions else self.move_common(state, state["mean"])
-        # Last, so that this vector and those of `move_common` never exist together.
+        # Last, so that this vector and the vectors of `move_common` never exist together.
         return Change(tally.sum_weighted_tallies(tallies, -float(at.lr), d, steps), edges)
 
     def _sum_deltas(self, deltas: Sequence[WeightedReport]) -> Iterator[tuple[slice, np.ndarray]]:
@@ -337,7 +338,8 @@ class EFLionRound(TallyRound):
     def report(self, at: Step) -> bytes:
         """Update the edge's control variate, and return the payload for the cloud.
 
-        It has the tally (the sum of the round's sign decisions), then the control variate's change.
+        The payload has the tally (the sum of the round's sign decisions), then the control
+        variate's change.
         """
         state = self._state
         algorithm = self._algorithm

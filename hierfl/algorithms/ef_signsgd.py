@@ -107,7 +107,7 @@ class EFSignSGD(AveragingAlgorithm):
     def ballot(self, state: State, gradient: np.ndarray, at: Step) -> bytes:
         """Add the gradient to the error-feedback residual, and return its scaled signs.
 
-        With a `fraction` below 1, only those of the largest coordinates are sent.
+        With a `fraction` below 1, only the signs of the largest coordinates are sent.
         """
         state["residual"] += gradient
         return error_feedback.encode_residual(self.ballot_codec, state["residual"])[0]

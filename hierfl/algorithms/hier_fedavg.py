@@ -11,7 +11,7 @@ Its ballot is the difference w - w_k. Then
     all in q:   w <- w - v
 
 At the round's end, at the cloud:  change = -sum_q p_q sum_s v, which gives the average of the
-edges' models if reports are float32. In another codec, reports are those of `hier_sgd`.
+edges' models if reports are float32. In another codec, edges report as in `hier_sgd`.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class HierFedAvg(HierSGD, LocalSteps):
         self.__optimizer = make_local_optimizer(self)
 
     def device_state(self) -> State:
-        """Return a device's initial state: that of its optimizer, and no unsent model change."""
+        """Return a device's initial state: its optimizer's state, and no unsent model change."""
         optimizer_state = self.__optimizer.make_state(self.layout.d)
         return {
             **super().device_state(),

@@ -5,7 +5,7 @@ With the gradient g of the n-th step, the weights move by minus
     sgd:    lr m,                                                   m <- b1 m + (1 - b1) g
     adam:   lr m / (1 - b1^n) / (sqrt(v / (1 - b2^n)) + epsilon),   v <- b2 v + (1 - b2) g^2
 
-Adam is that of Kingma and Ba 2015 (arXiv 1412.6980). A device keeps m, v and n for the whole run.
+Adam follows Kingma and Ba 2015 (arXiv 1412.6980). A device keeps m, v and n for the whole run.
 """
 
 from __future__ import annotations
@@ -85,8 +85,9 @@ def uses_local_adam(algorithm_type: type[Algorithm], given: Mapping[str, Any]) -
 def make_local_optimizer(algorithm: Algorithm) -> LocalSGD | LocalAdam:
     """Return the optimizer that an algorithm's options name, with its momentum as b1.
 
-    It is SGD if the option belongs to a subclass: one that declares it, and whose code reads it.
-    Where both the subclass and its base class may be meant by adam, a warning is logged.
+    The optimizer is SGD if the option `local_optimizer` belongs to a subclass, which means that the
+    subclass declares the option and that its code reads the option. Where both the subclass and its
+    base class may be meant by adam, a warning is logged.
 
     Raises:
         ConfigError: if there is no such optimizer.
@@ -129,7 +130,7 @@ def add_missing_adam_state(algorithm: Algorithm, stored: Mapping[str, np.ndarray
 
 
 def _has_built_in_option(algorithm_type: type[Algorithm]) -> bool:
-    """Return whether an algorithm has our option, and not a subclass's of the same name."""
+    """Return whether `local_optimizer` is hierfl's own option, and not a subclass's option."""
     if OPTIMIZER_OPTION not in algorithm_type._later_option_defaults:
         return False
     if not (defaults := _list_declared_defaults(algorithm_type)):

@@ -1,9 +1,9 @@
 """A round's opening: the exchange that some algorithms need before a round's first step.
 
 Each device sends a contribution, which is computed from gradients at the base. Each edge combines
-the contributions of its devices, and the cloud combines those of the edges. The cloud sends its
-result to the edges. Each edge computes the answer to its devices from this result and its own
-contribution.
+the contributions of its devices, and the cloud combines the contributions of the edges. The cloud
+sends its result to the edges. Each edge computes the answer to its devices from this result and its
+own contribution.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ OPTIONS_CONFIG_KEY = "algorithm.options"
 def read(
     given: Mapping[str, AlgorithmOptionValue], **defaults: AlgorithmOptionValue
 ) -> dict[str, Any]:
-    """Return the given options, completed with defaults; each must have its default's type.
+    """Return the given options, completed with defaults; each option must have its default's type.
 
     Raises:
         ConfigError: if an option does not exist or has another type.

@@ -128,7 +128,7 @@ def _scale_weight_updates(weights: np.ndarray, factors: LearningRateFactors) -> 
 
 
 def _divide_by_factors(change: np.ndarray, factors: LearningRateFactors) -> np.ndarray:
-    """Return a change as it is without the factors."""
+    """Return a change of the model as it would be without the learning-rate factors."""
     unscaled = change.copy()
     for tensor_slice, factor in factors:
         unscaled[tensor_slice] /= factor

@@ -10,8 +10,9 @@ the whole region, which it learns from its parent as an edge does:
     region r, with its parent's next C':    Y = (C' - C_r) G(R T) / G(T);   at the cloud Y = 0
 
 W and p_r are the shares of the samples below the edges q and the regions r among the children. The
-drift of a region is R times as old as that of an edge, so Y is damped to the gain G of R T steps;
-see `ef_lion`. A region sends all of C_r, not a change, so no sum goes wrong if it misses a round.
+drift of a region is R times as old as the drift of an edge, so Y is damped to the gain G of R T
+steps; see `ef_lion`. A region sends all of C_r, not a change, so no sum goes wrong if it misses a
+round.
 
 This is the multi-timescale gradient correction of Fang et al. 2024 (arXiv 2409.18448), quantized.
 """

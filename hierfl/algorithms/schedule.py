@@ -59,11 +59,11 @@ TYPICAL_STEEPNESS = 1100.0
 def estimate_steepness(layout: Layout, weights: np.ndarray) -> float:
     """Return how fast a model's layers change if all weights move by the same amount.
 
-    A step of sign descent moves each weight by lr, whatever its size. The spectral norm of that is
-    up to lr sqrt(m n) for a layer with m outputs and n inputs. Random weights with a root mean
-    square of s have a norm of about s sqrt(max(m, n)). So a layer changes by up to
-    lr sqrt(min(m, n)) / s of itself, and these changes add up over the layers. s counts as at least
-    1 / sqrt(3 n), with which PyTorch's layers begin, because those of adapters begin at 0.
+    A step of sign descent moves each weight by lr, whatever its size. The spectral norm of such a
+    step is up to lr sqrt(m n) for a layer with m outputs and n inputs. Random weights with a root
+    mean square of s have a norm of about s sqrt(max(m, n)). So a layer changes by up to lr
+    sqrt(min(m, n)) / s of itself, and these changes add up over the layers. s counts as at least 1
+    / sqrt(3 n), with which PyTorch's layers begin, because the weights of adapters begin at 0.
 
     Args:
         layout: the model's trainable tensors; those with one axis are no layers.
@@ -136,7 +136,7 @@ def decode_learning_rate(bits: int) -> np.float32:
     """Return the float32 learning rate whose bits `encode_learning_rate` has returned.
 
     Raises:
-        PayloadError: if the bits are not those of a finite learning rate of at least 0.
+        PayloadError: if the bits do not encode a finite learning rate of at least 0.
     """
     if not 0 <= bits < _FLOAT32_INFINITY_BITS:
         raise PayloadError(f"an invalid learning rate, with the bits {bits}")
@@ -144,4 +144,4 @@ def decode_learning_rate(bits: int) -> np.float32:
 
 
 _FLOAT32_INFINITY_BITS = 0x7F800000
-"""The bits of infinity; those of all finite float32 values of at least 0 are smaller integers."""
+"""The bits of infinity. As an integer, the bits of any finite float32 of at least 0 are smaller."""

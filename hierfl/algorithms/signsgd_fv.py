@@ -1,8 +1,8 @@
 """SignSGD-FV, federated voting: the edge weighs votes by each device's estimated reliability.
 
-Park, Poor and Lee 2024 (arXiv 2403.16372). In the edge's model, a device's signs are those of the
-true gradient after a channel that flips each bit with probability p_k. The most likely sign is then
-the sign of a sum with weights ln((1 - p_k) / p_k). In round t at edge q, step s:
+Park, Poor and Lee 2024 (arXiv 2403.16372). In the edge's model, a device's signs are the signs of
+the true gradient after a channel that flips each bit with probability p_k. The most likely sign is
+then the sign of a sum with weights ln((1 - p_k) / p_k). In round t at edge q, step s:
 
     device k:   m_k <- beta m_k + (1 - beta) g_k,   ballot b_k = sign(m_k)
     edge q:     v = sign(sum_k u_k b_k),   u_k = ln((1 - p_k) / p_k)

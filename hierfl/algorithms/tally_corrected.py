@@ -38,7 +38,7 @@ class TallyCorrected(HierSignSGD):
     Has the payloads of HierSignSGD, but a downlink with more bits.
 
     Devices compute the mean vote of all clusters from the global model's change. With 1 bit per
-    coordinate, its error would be as large as a cluster's drift.
+    coordinate, the error of that change would be as large as a cluster's drift.
 
     Raises:
         ConfigError: if a round has only one step, because devices do not receive its decision.
@@ -75,7 +75,7 @@ class TallyCorrected(HierSignSGD):
         state["lr"][:] = 0
 
     def learn(self, state: State, own: np.ndarray, change: np.ndarray, at: Step) -> None:
-        """Update the drift correction with the mean vote of all clusters minus this one's."""
+        """Update the drift correction with all clusters' mean vote minus this cluster's."""
         if not state["lr"]:
             state["lr"][:] = float(at.lr)
         if at.step:

@@ -17,7 +17,8 @@ def compute_weight_decay(
     as 0.
 
     Args:
-        algorithm: has the weight decay, the factors of the learning rate and the local steps.
+        algorithm: the algorithm, which gives the weight decay, the factors of the learning rate and
+            the local steps.
         base: the model at the round's start, float32[d].
         lr: the round's learning rate.
         steps: the number of the round's ballots of a device; with `round_time`, the edges' mean.

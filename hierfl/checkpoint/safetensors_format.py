@@ -45,8 +45,8 @@ class RawTensor(NamedTuple):
 
     Attributes:
         dtype: a key of `DTYPE_CODES`.
-        shape: its shape.
-        data: its values in C order, as bytes.
+        shape: the tensor's shape.
+        data: the tensor's values in C order, as bytes.
     """
 
     dtype: str

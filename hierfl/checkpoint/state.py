@@ -43,7 +43,7 @@ class Checkpoint:
         config: the configuration keys that are the same at all nodes, as JSON.
         node: the name of the node, or of a part of it, whose state this is.
         model: the tensors, classes and columns that the flat arrays stand for. Only the cloud
-            stores them, after release 0.8.0; other nodes must have the cloud's model.
+            stores this description, after release 0.8.0; other nodes must have the cloud's model.
     """
 
     run: str
@@ -60,7 +60,7 @@ class Checkpoint:
         """Return the checkpoint's array with this name, after checking its dtype and shape.
 
         Args:
-            name: its name.
+            name: the array's name.
             dtype: the expected dtype.
             shape: the expected shape; None: one axis of any length.
 
@@ -138,7 +138,7 @@ def require_arrays_like(
     """Return the arrays that `template` names, checking their dtypes and numbers of axes.
 
     Raises:
-        CheckpointError: if one is missing or differs.
+        CheckpointError: if an array is missing or differs.
     """
     found = {}
     for name, example in template.items():

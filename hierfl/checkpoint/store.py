@@ -2,7 +2,8 @@
 
 Each checkpoint is a file NAME.ROUND.state with a checksum, written atomically and synced to the
 disk. The last two are kept, so that a node can go back by one round if its parent or a child has
-to, and the one of the best model. The cloud also keeps those whose models it has not evaluated yet.
+to, and so is the checkpoint of the best model. The cloud also keeps the checkpoints whose models it
+has not evaluated yet.
 
 A checkpoint can be synced in the background, while its round runs. It gets its name only then, so a
 crash before that leaves the two earlier ones. A node calls `wait_until_synced` before its last

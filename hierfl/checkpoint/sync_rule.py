@@ -1,4 +1,9 @@
-"""Decides which nodes go on with a round while its checkpoint is synced to the disk."""
+"""Decides which nodes go on with a round while its checkpoint is synced to the disk.
+
+Waiting for the disk delays each round. But a node that does not wait can lose the round's
+checkpoint in a crash, and must then repeat the round before. So a node syncs in the background only
+in configurations where that repetition is possible and gives the same result.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +14,8 @@ from hierfl.config.boards import list_gateways
 def can_sync_in_background(config: Config, name: str) -> bool:
     """Return whether a node may lose the checkpoint of a round that it has begun.
 
-    The node then repeats the round before with all nodes below it. These must be able to go back,
-    and the result must be the one that other nodes have already used.
+    The node then repeats the round before with all nodes below it. The nodes below must be able to
+    go back, and the repeated round must have the result that other nodes have already used.
     """
     tree = config.tree
     may_differ = (

@@ -1,4 +1,8 @@
-"""Tells a node's process that a parent has admitted the node, through whichever of its calls."""
+"""Tells a node's process that a parent has admitted the node, through whichever of its calls.
+
+A node can be admitted by several kinds of calls: to a run, or to the wait for the next run. Each
+such call reports to `report_admission`, so one `watch_admission` covers all kinds.
+"""
 
 from __future__ import annotations
 

@@ -134,7 +134,7 @@ class BaseGrid(Grid, StepTransport):
             return []
         return self._pushed.add(messages, self.start_exchange(messages, None, pushed=True))
 
-    def pull_messages(  # type: ignore[override]  # the argument's name is that of Flower 1.43
+    def pull_messages(  # type: ignore[override]  # the argument is named as in Flower 1.43
         self,
         reply_to_message_ids: Iterable[str] | None = None,
         *,
@@ -146,10 +146,10 @@ class BaseGrid(Grid, StepTransport):
 
         Args:
             reply_to_message_ids: the messages whose replies are returned; None: all.
-            message_ids: the same, as Flower called it before 1.43.
+            message_ids: the name of `reply_to_message_ids` before Flower 1.43.
 
         Raises:
-            TypeError: if both are given.
+            TypeError: if both arguments are given.
         """
         # Process all that other threads have received so far.
         while self._inbox.run_one(_NO_WAIT):
@@ -177,7 +177,7 @@ class BaseGrid(Grid, StepTransport):
         Args:
             messages: the messages, which get their ids.
             timeout: seconds after which a quorum of replies ends the exchange; None: no limit.
-            pushed: whether they come from `push_messages`.
+            pushed: whether the messages come from `push_messages`.
         """
         return self.stream(messages, timeout=timeout)
 
@@ -203,7 +203,10 @@ class BaseGrid(Grid, StepTransport):
         return StepEventIterator(self.requests, self.exchange, round_, timeout)
 
     def wait_for_event(self, deadline: float) -> bool:
-        """Wait for children between two exchanges; see `CallInbox.run_one`. That is no work."""
+        """Wait for children between two exchanges; see `CallInbox.run_one`.
+
+        The wait does not count as working time of this node.
+        """
         clock = self.roster.usage.clock
         clock.set_waiting(self, True)
         try:
@@ -244,7 +247,10 @@ class BaseGrid(Grid, StepTransport):
         return exclusion is ExclusionLevel.RUN
 
     def prepare_votes(self, messages: Sequence[Message], timeout: float, gather_s: float) -> None:
-        """Learn of messages that are about to be sent; see `VoteExchange.open_vote`."""
+        """Let a subclass prepare a vote for messages that are about to be sent.
+
+        See `VoteExchange.open_vote` in `hierfl.flower.link.vote_exchange`.
+        """
 
     @abstractmethod
     def send(self, batch: MessageBatch) -> None:

@@ -17,7 +17,8 @@ FLOW_WINDOW_BYTES = 8 << 20
 MAX_FRAME_BYTES = read_usable_memory() // 2
 """The maximum size of a frame with its payload, unless a model determines the size.
 
-It is half of the machine's or container's memory, because a larger frame could not be processed.
+This limit is half of the machine's or container's memory, because a larger frame could not be
+processed.
 """
 
 MAX_CALL_BYTES = 4 << 20
@@ -83,7 +84,8 @@ def make_channel_options(
         heartbeat: seconds after which a connection whose parent does not respond is closed.
         proxy: the URL of an HTTP proxy for gRPC itself to use, unless `no_proxy` excludes the
             parent. None: gRPC uses no proxy, not even one of the environment.
-        idle_heartbeat: replaces `heartbeat` on a channel between runs; None: it is for a run.
+        idle_heartbeat: replaces `heartbeat` on a channel between runs; None: the channel is for a
+            run.
         ping_timeout: seconds for which a ping or other bytes may stay unanswered; None: what the
             heartbeat leaves.
     """
@@ -107,9 +109,9 @@ def make_server_options(
 ) -> _GrpcOptions:
     """Return the options of a parent's server; see `make_channel_options` for the heartbeats.
 
-    Two servers cannot share a port. Connections and streams are limited, because unknown peers
-    cause them too, and they cost descriptors and memory. `further_streams` raises the limit of each
-    connection.
+    Two servers cannot share a port. Connections and streams are limited, because unknown peers can
+    open connections and streams too, which cost descriptors and memory. `further_streams` raises
+    the limit of each connection.
     """
     interval, _ = compute_ping_intervals(heartbeat, idle_heartbeat)
     # Half the shortest interval of the children's pings. Earlier releases keep it between runs.

@@ -12,7 +12,12 @@ from hierfl.membership.child import ChildMembership, LinkCommand, LinkEvent, Lin
 
 
 class ChildDriver:
-    """Passes events and ticks to a machine, and its actions to `execute(command, parent)`."""
+    """Runs a child's state machine, `ChildMembership`, in the event loop.
+
+    The state machine has no clock and does no input or output. This class passes events and timer
+    ticks to the machine, and calls `execute(command, parent)` for each action that the machine
+    returns.
+    """
 
     def __init__(
         self, machine: ChildMembership, execute: Callable[[LinkCommand, str], None]

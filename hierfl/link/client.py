@@ -100,8 +100,9 @@ class PlainLinkClient:
         connect: the connection pool that the nodes of a process share; None: a pool of its own.
         on_welcome: called with each welcome of the parent.
         position: returns the current round, and how many of its decisions are applied.
-        interrupt: makes `app` and `on_welcome` stop waiting for this node's own children. With it,
-            the client reconnects, and notices the end of the run, while these are at work.
+        interrupt: makes `app` and `on_welcome` stop waiting for this node's own children. With this
+            function, the client reconnects, and notices the end of the run, while `app` or
+            `on_welcome` is at work.
         meter: counts the links below this node; its counts go to the parent with each reply.
         usage: measures this node for a parent that asks for it; None: the node reports nothing.
         is_private: whether the parent learns only the kind of an error of `app` or `vote`.
@@ -185,7 +186,7 @@ class PlainLinkClient:
             opened[1].call_soon_threadsafe(opened[0].send_progress, frames.encode_progress(data))
 
     def push(self, content: RecordDict) -> None:
-        """Send a message that answers no request, to a parent that has asked for such; any thread.
+        """Send a message that answers no request, to a parent that allows this; thread-safe.
 
         The message is lost unless the parent has made a request on the present stream.
         """

@@ -254,7 +254,7 @@ class ChildStream:
         ended: done as soon as the parent's goodbye or an error has arrived, even if still unread.
         usage: measures the answers and `on_idle`, once the parent has asked for that; else None.
         message_arrived_at: when the last Flower message was complete, on the monotonic clock.
-        message_sent_at: when this node has last sent one; 0: never.
+        message_sent_at: when this node has last sent a Flower message; 0: never.
         early_pushes: the pushed messages that wait for the stream's first reply.
         session: the app's work on the present Flower message; None between messages.
     """

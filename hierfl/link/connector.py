@@ -127,7 +127,8 @@ class ParentConnector:
         max_retry_delay: the most seconds between two attempts to reach the parent.
         canceller: ends the calls of `call_with_retries`.
         channels: lends the channels of blocking calls.
-        idle_heartbeat: replaces `heartbeat` for the calls between runs; None for those of a run.
+        idle_heartbeat: replaces `heartbeat` for the calls between runs; None for the calls of a
+            run.
         server_tls: verifies the parent by its host name, for a child without a certificate.
         model_holders: the fields of `Hello` that say who has a model of an earlier run.
         repeat: the topology's schedule, which limits the pauses between runs.

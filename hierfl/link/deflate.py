@@ -1,7 +1,8 @@
 """Compresses the short Flower messages and progress of a stream, which repeat in each round.
 
-Their metadata and keys are several times as long as the ballot of a small model. The frames of
-steps, and long payloads, are nearly random and stay as they are. See `Frame.deflated`.
+The metadata and keys of these messages are several times as long as the ballot of a small model.
+The frames of steps, and long payloads, are nearly random and stay as they are. See
+`Frame.deflated`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Enrolment: each child sends a summary of its data, and receives the summary of all nodes' data.
 
-It takes place before the links open, at the same addresses. Parents also reply during the run, to
-children that restart or start late. Summaries are bytes here; `hierfl.rounds.enrolment` defines
-them.
+Enrolment takes place before the links open, at the same addresses. Parents also reply during the
+run, to children that restart or start late. Summaries are bytes here; `hierfl.rounds.enrolment`
+defines their content.
 """
 
 from __future__ import annotations
@@ -250,7 +250,7 @@ class EnrolmentServer:
             if self._goodbye is not None:
                 state.is_dismissed = True
                 return _make_refusal(self._goodbye[1], self._goodbye[0])
-            if self._admission.closed_reason:  # its summary may be that of an earlier run
+            if self._admission.closed_reason:  # the parent's summary may be from an earlier run
                 return _make_refusal(self._admission.closed_reason, pb.Goodbye.BUSY)
             if request.sits_out:
                 state.refused = time.time(), sanitize_peer_message(request.sits_out)

@@ -95,7 +95,7 @@ class EnrolmentClient(ParentConnector):
     def query_parent(self, is_first: bool = True) -> pb.EnrolReply:
         """Return what the parent knows before this node enrols; see `enrol` for errors.
 
-        Its fields are empty if they are not known, or if the parent has an earlier release.
+        The reply's fields are empty if they are not known, or if the parent has an earlier release.
 
         Args:
             is_first: whether the parent shall compare the configurations.
@@ -127,7 +127,7 @@ class EnrolmentClient(ParentConnector):
         One request is kept open at all times, by which the parent sees this node as connected.
 
         Args:
-            progress: returns this node's progress, and that of the nodes below it.
+            progress: returns the progress of this node and of the nodes below it.
         """
         last: list[tuple[Sequence[bytes], grpc.Future]] = []
         with ExitStack() as stack:

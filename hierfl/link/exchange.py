@@ -103,7 +103,7 @@ def resolve_message_ids(
     """Return the message ids that `pull_messages` got under its old or new argument name.
 
     Raises:
-        TypeError: if it is given under both names.
+        TypeError: if the ids are given under both names.
     """
     if reply_to_message_ids is not None and message_ids is not None:
         raise TypeError("give reply_to_message_ids or message_ids, not both")

@@ -1,4 +1,9 @@
-"""A child that may use several parents: keeps the streams open that its membership asks for."""
+"""A child that may use several parents: keeps the streams open that its membership asks for.
+
+With `failover` or `mobility`, a device can work at other edges than its own. The device then has
+one client for each of these edges. `ChildMembership` decides which edges to call and when to give
+an edge up, and `FailoverClient` starts and stops the clients accordingly.
+"""
 
 from __future__ import annotations
 
@@ -150,7 +155,7 @@ def make_failover_client(
 
     Args:
         config: the configuration.
-        options: those of the link to the device's own edge.
+        options: the options of the link to the device's own edge.
         identity: the device's certificate and key; None: plain text.
         make_client: returns one link, given the edge's name and the link's options.
     """

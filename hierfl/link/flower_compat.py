@@ -1,10 +1,10 @@
 """Converts Flower messages to frames, and holds all other uses of Flower's private API.
 
 Flower has no public functions to serialize a message, to set the identity of a process and to read
-an app's pyproject.toml. hierfl works with every version of Flower that has the private ones. If a
-new version moves one, its test fails, and so does each feature that uses it, with a remedy.
-
-Only `set_message_id` writes a private field, and only `is_legacy_app` reads some.
+an app's pyproject.toml. hierfl works with every version of Flower that has the private functions
+for these jobs. If a new version moves a private function, the test of that function fails, and so
+does each feature that uses the function, with a remedy. Only `set_message_id` writes a private
+field, and only `is_legacy_app` reads private fields.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from hierfl.link import frames
 from hierfl.link.frames import CHUNK_BYTES, WireFrame
 
 TESTED_VERSION = "1.42.0"
-"""The newest release of Flower that hierfl was tested with, that of `constraints.txt`."""
+"""The newest release of Flower that hierfl was tested with; `constraints.txt` pins it."""
 
 TESTED_REQUIREMENT = f"flwr=={TESTED_VERSION}"
 """The pip requirement that installs the tested version of Flower."""
@@ -149,7 +149,7 @@ def register_engine_exit_handler(handler: Callable[[], None]) -> None:
 def make_run_status_reader(superlink: str, run_id: int) -> Callable[[], RunStatus | None]:
     """Return a function that requests the status of a run from a SuperLink.
 
-    It returns None if the SuperLink cannot be reached or refuses the request.
+    The returned function gives None if the SuperLink cannot be reached or refuses the request.
 
     Args:
         superlink: the name of a connection in Flower's configuration on this machine.

@@ -33,7 +33,7 @@ PROTOCOL_REVISION = 10
 7: edges and regions report their links' IP bytes, and relay the messages of Flower apps; short
    frames are deflated; a child that waits for a run confirms its connection before that run is due;
    children say who has a model; a parent stays after a run for edges that need the model's files.
-8: children report their usage, and that of the nodes below them, if their parent asks for it.
+8: children report their own usage and the usage of the nodes below, if their parent asks for it.
 9: the optimizers of a Flower app vote; the reply to a base has warnings about the model.
 10: the messages of a Flower app have their position in the run, and replies the versions of the
    nodes' states; a repeated reply repeats the usage of the nodes below, which counts once.

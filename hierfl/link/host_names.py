@@ -1,7 +1,7 @@
 """Resolves host names as the system does, for gRPC, whose own resolver knows only DNS.
 
-The system also knows mDNS (`hub.local`), and whatever else `/etc/nsswitch.conf` lists. Each new
-channel resolves its name again, so a node follows a parent whose address has changed.
+The system's resolver also knows mDNS (`hub.local`), and whatever else `/etc/nsswitch.conf` lists.
+Each new channel resolves its name again, so a node follows a parent whose address has changed.
 """
 
 from __future__ import annotations

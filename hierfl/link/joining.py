@@ -1,8 +1,8 @@
 """Joining: a new node takes a name of the topology that no other node uses.
 
-A parent whose children may join later has more names than children. A node asks for one of them at
-the parent's address, and receives it with the federation's configuration. From then on it is a
-child like any other.
+A parent whose children may join later has more names than children. A new node asks for a free name
+at the parent's address, and receives the name with the federation's configuration. From then on the
+node is a child like any other.
 """
 
 from __future__ import annotations
@@ -26,14 +26,16 @@ ENTER_METHOD = "/hierfl.link.v1.Rendezvous/Enter"
 class FreeNamePool:
     """The topology names that new devices can take at a parent, and which device holds each.
 
-    The last names are taken first, since nodes that are started by name usually have the first.
+    The last names are taken first, since nodes that are started by name usually have the first
+    names.
 
     Args:
         parent: the parent's name.
         names: the names that may be taken.
         file: stores the holder of each name, so that a returning node gets the same name again.
         config: the federation's configuration, YAML, without any device's own settings.
-        render_config: returns it with those of one device, by name; None: there are none.
+        render_config: given a device's name, returns the configuration with that device's own
+            settings; None: no device has settings of its own.
 
     Raises:
         ConfigError: if the file cannot be read, or is malformed.

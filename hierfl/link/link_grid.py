@@ -53,8 +53,8 @@ class LinkGrid(BaseGrid, StreamHandler):
             children that enrol later. None: there was no enrolment.
         on_progress: called with (child, progress) from the event loop's thread.
         on_presence: called with (child, attached) from the event loop's thread.
-        on_push: called with (child, frame) from that thread, for each `PlainLinkClient.push`; None:
-            children may not push.
+        on_push: called with (child, frame) from the event loop's thread, for each
+            `PlainLinkClient.push`; None: children may not push.
         options: see `ParentListener`: `quorum`, the share of the children whose replies end a call
             after its timeout (0, as in Flower); `max_missed`, `least`, `heartbeat`, `credentials`
             and others.
@@ -210,8 +210,8 @@ class LinkGrid(BaseGrid, StreamHandler):
 
         Args:
             name: the name under which the caller is checked.
-            context: its call.
-            outbox: gets the frames for it.
+            context: the caller's gRPC call.
+            outbox: gets the frames for the caller.
         """
         admission = self._listener.admission
         await self.wait_until_admitting()
@@ -263,7 +263,7 @@ class LinkGrid(BaseGrid, StreamHandler):
         self._loop.call(self._send_goodbyes, pb.Goodbye.BUSY, reason)
 
     def admit_children(self, run: str | None = None) -> None:
-        """Admit children again after `release_children`; `run` replaces that of `open`."""
+        """Admit children again after `release_children`; `run` is a new identifier of the run."""
         if run is not None:
             self._make_welcome = partial(self._make_welcome, run=run)
         self._listener.admission.closed_reason = ""

@@ -105,8 +105,8 @@ class ParentListener:
 
     Args:
         address: "host:port" to listen at; port 0 lets the kernel choose.
-        children: names in the topology's order; no other child is admitted. If they are not known
-            yet, the number of those that are expected.
+        children: names in the topology's order; no other child is admitted. If the names are not
+            known yet, the number of children that are expected.
         loop: the process's event loop for links; None: a new one each time the listener opens.
         quorum: see `ChildRoster`.
         max_missed: see `ChildRoster`.
@@ -267,7 +267,7 @@ class ParentListener:
         await StreamServer(context, shared, self.admission, run, limit).serve()
 
     async def _decline_wait(self, data: bytes, context: CallContext) -> None:
-        """Tell a child that waits for the next run that one is going on, if that is certain.
+        """Tell a child that waits for the next run that a run is going on, if that is certain.
 
         The run of an edge that is cut off may be over. With `failover`, such an edge would end the
         wait of all devices that may use it.

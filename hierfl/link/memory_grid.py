@@ -51,7 +51,7 @@ class StreamlessGrid(BaseGrid):
         self.send([(self.roster.of(node_id), "", WireFrame(frame))])
 
     def _disconnect(self, child: ChildRecord, reason: str, exclusion: ExclusionLevel) -> None:
-        """Without a stream, the child counts as connected again at once."""
+        """Disconnect a child; since it has no stream, it counts as connected again at once."""
         self.exchange.handle_disconnect(child.node_id)
         if exclusion is not ExclusionLevel.RUN:
             self.roster.readmit(child.name)

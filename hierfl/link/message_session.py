@@ -2,7 +2,8 @@
 
 To the link, a message is one request and one reply. An app may also want to exchange frames with
 its parent in between. A client therefore opens a session for each message, and offers it the frames
-that arrive meanwhile. `MessageSession` itself wants none of them.
+that arrive meanwhile. The base class `MessageSession` takes none of these frames;
+`hierfl.flower.link.voting_client` has a subclass for the votes of an app's optimizers.
 """
 
 from __future__ import annotations

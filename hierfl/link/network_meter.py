@@ -20,7 +20,7 @@ UP = 0
 DOWN = 1
 
 HEADER_BYTES = 52
-"""IP and TCP in each packet, and so the size of a bare acknowledgement."""
+"""The bytes of the IP and TCP headers of a packet, and so the size of a bare acknowledgement."""
 
 SEGMENT_BYTES = 1448
 TLS_RECORD_BYTES = 22
@@ -28,10 +28,10 @@ GRPC_MESSAGE_BYTES = 14
 PING_BYTES = 17
 
 CONNECTION_BYTES = {False: (680, 480), True: (3100, 3900)}
-"""Up and down, to open and close a connection without and with TLS; from captures."""
+"""The bytes up and down that open and close a connection, by its use of TLS; from captures."""
 
 CALL_BYTES = (110, 190)
-"""Up and down, the headers and the status of a call with their packets."""
+"""The bytes up and down of the headers and the status of a call, with their packets."""
 
 FAILED_ATTEMPT_BYTES = (60, 40)
 MAX_FAILED_ATTEMPTS = 10_000
@@ -40,7 +40,10 @@ ACK_DELAY_S = 0.04
 """A reply within this time carries the acknowledgement; a later one needs a packet for it."""
 
 EARLY_ACK_BYTES = HEADER_BYTES // 3
-"""In captures, Linux still sends that packet before about a third of the quick replies."""
+"""The mean bytes of a separate acknowledgement before a quick reply.
+
+In captures, Linux sends such a packet before about a third of the replies within `ACK_DELAY_S`.
+"""
 
 MAX_CONNECTIONS_PER_CHILD = 4
 MAX_COUNT = 1 << 62
@@ -151,7 +154,8 @@ class NetworkMeter:
         tiers: for each child one of `TIERS`; the links of other children are not counted.
 
     Attributes:
-        is_partial: whether a link is not counted: that of a board, or below an earlier release.
+        is_partial: whether some link is not counted: the link of a board, or a link below a node of
+            an earlier release.
     """
 
     def __init__(self, tiers: Mapping[str, str] | None = None) -> None:

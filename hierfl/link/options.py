@@ -94,7 +94,7 @@ _METERS_BY_PROCESS: dict[tuple[int, str], NetworkMeter] = {}
 
 
 def _find_meter(config: Config, parent: str) -> NetworkMeter:
-    """Return a parent's meter; with `repeat`, a run continues that of the pause before it."""
+    """Return a parent's meter; with `repeat`, a run keeps the meter of the pause before it."""
     tree = config.tree
     children = {*tree.children[parent], *EdgeReach(config).list_guests(parent)}
     # A board's own link ends at its gateway.
@@ -150,7 +150,7 @@ def make_idle_options(config: Config, options: ChildOptions) -> ChildOptions:
 
 @functools.cache
 def _make_process_id(pid: int) -> str:
-    """Return one random id for all calls of a process, so that it is never its own twin."""
+    """Return one random id for all calls of a process, so that no call looks like a duplicate."""
     return uuid.uuid4().hex[:16]
 
 

@@ -1,7 +1,8 @@
 """Puts a `MessagePacer` on gRPC's calls: on the streams of a run, and on calls with one request.
 
 A stream is paced if both ends send `PACED_METADATA`. A method with one request has a twin with
-streams in both directions, whose name ends in `PACED_SUFFIX`. Releases up to 0.5.0 have neither.
+streams in both directions, whose name ends in `PACED_SUFFIX`. Releases up to 0.5.0 have neither
+paced streams nor these twins.
 """
 
 from __future__ import annotations
@@ -59,8 +60,9 @@ class PacedStream:
     async def probe_peer(self, interval_s: float, is_idle: Callable[[], bool]) -> None:
         """Keep sending empty pieces, so that the kernel notices a machine that has gone.
 
-        It closes a connection whose bytes stay unacknowledged for as long as gRPC's ping timeout.
-        Only an idle peer is probed: for one at work, a short outage would cost the round.
+        The kernel closes a connection whose bytes stay unacknowledged for as long as gRPC's ping
+        timeout. Only an idle peer is probed: for a peer at work, a short outage would cost the
+        round.
         """
         with suppress(*STREAM_ERRORS):  # the task that reads the stream reports the error
             while True:

@@ -1,7 +1,8 @@
 """Between two runs: children wait at their parent, and get the model whose run they have missed.
 
-A parent has these methods only while it has no run. So a child that does not find them takes part
-in the run that is going on. A parent that is cut off from its own parent lets the child call again.
+A parent serves the gRPC methods of this module only while it has no run. So a child that does not
+find these methods takes part in the run that is going on. A parent that is cut off from its own
+parent lets the child call again.
 """
 
 from __future__ import annotations

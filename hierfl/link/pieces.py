@@ -1,10 +1,11 @@
 """Sends long messages in pieces, and no faster than the peer confirms their arrival.
 
 gRPC would hand megabytes to the buffers of the kernel, of a modem or of a forwarder at once. On a
-slow link its ping then waits behind them, and the connection counts as dead. With receipts, only a
-few seconds' worth of bytes are under way, and both ends keep hearing from each other.
+slow link, gRPC's ping then waits behind these bytes, and the connection counts as dead. With
+receipts, only a few seconds' worth of bytes are under way, and both ends keep hearing from each
+other.
 
-Between peers that have agreed on it, a gRPC message is one of three things:
+Between peers that have agreed on pacing, a gRPC message is one of three things:
 
     empty                           a receipt
     `MARK`, a byte of flags, data   a piece of a message
@@ -35,12 +36,14 @@ EMPTY_PIECE = MARK + b"\0"
 MIN_BATCH_BYTES = 1 << 10
 FIRST_BATCH_BYTES = 4 << 10
 MAX_BATCH_BYTES = FLOW_WINDOW_BYTES // 2
-"""A batch is what one receipt confirms. Two batches may be under way."""
+"""The largest batch. A batch is what one receipt confirms; two batches may be under way."""
 
 GROWTH_DELAY_S = 1.0
 SHRINK_DELAY_S = 2.5
-"""Batches double if they take less than the first of these times, and halve if they take more than
-the second. Both count beyond the quickest receipt so far, as in LEDBAT (RFC 6817)."""
+"""The seconds of delay above which batches halve; below `GROWTH_DELAY_S`, batches double.
+
+Both delays count beyond the quickest receipt so far, as in LEDBAT (RFC 6817).
+"""
 
 
 class MessageTooLong(LinkError):

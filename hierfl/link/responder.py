@@ -31,8 +31,8 @@ VoteHandler = Callable[[pb.StepRequest], pb.Ballot | pb.OutOfSync]
 class RequestResponder:
     """Answers a parent's requests at a child; a repeated request gets the cached reply.
 
-    If a reply was lost, the parent repeats the request. One of each kind is in flight at a time, so
-    only the last replies are cached.
+    If a reply was lost, the parent repeats the request. At most one Flower message and one step
+    request are in flight at a time, so only the last replies are cached.
 
     Args:
         app: replies to Flower messages.

@@ -224,7 +224,7 @@ class ChildRecord:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether it still works on a message that is no longer waited for; for any thread."""
+        """Whether the child still works on a message that is no longer waited for; thread-safe."""
         try:
             return self._messages[0][0] in self.overdue
         except IndexError:
@@ -232,7 +232,7 @@ class ChildRecord:
 
     @property
     def owes_reply(self) -> bool:
-        """Whether its newest message has no reply, and is still waited for; for any thread."""
+        """Whether the child's reply to its newest message is missing and awaited; thread-safe."""
         try:
             return self._messages[-1][0] not in self.overdue
         except IndexError:
@@ -311,9 +311,10 @@ class _PolicyField(Generic[T]):
 class ChildRoster:
     """The records of one parent's children, and its `ParentMembership`. Thread-safe.
 
-    The roster gives that machine its lock and its clock. A child that violates the protocol is
-    *suspended* until it connects again, and *banned* for the rest of the run after `MAX_VIOLATIONS`
-    violations. If the others are no quorum, it is suspended until it is started again instead.
+    The membership is a state machine without a lock or a clock, so the roster provides both. A
+    child that violates the protocol is *suspended* until it connects again, and *banned* for the
+    rest of the run after `MAX_VIOLATIONS` violations. If the other children are no quorum, the
+    child is not banned, but suspended until it is started again.
 
     Args:
         children: the children's names in the topology's order; child i has Flower's node id i + 1.
@@ -332,7 +333,7 @@ class ChildRoster:
         of: returns the `ChildRecord` for a node id.
         membership: decides whom the parent waits for; it is changed through `handle`.
         on_change: called after an event that may have moved a deadline, in any thread.
-        max_missed: as the argument.
+        max_missed: the value of the argument `max_missed`.
         faults: counts the faults that the run recovered from.
         ledger: counts the bytes sent to and received from each child.
         usage: sums the time and the IP bytes of each node below.
@@ -412,7 +413,7 @@ class ChildRoster:
     def handle(self, event: events.ParentEvent) -> list[ChildRecord]:
         """Pass an event to the membership; return the children whose requests must be withdrawn.
 
-        Only a `ClockTick` returns any.
+        Only the event `ClockTick` can withdraw requests.
         """
         with self._lock:
             actions = self.membership.handle(event, time.monotonic())
@@ -517,7 +518,7 @@ class ChildRoster:
         self.handle(events.ChildLeft(name))
 
     def joins(self, name: str) -> None:
-        """If children may join late, do not wait for this one until it first replies in time."""
+        """If children may join late, do not wait for this child until it first replies in time."""
         if self.least and not self.membership.policy.waits_for_slow_devices:
             self.handle(events.FellBehind(name))
 

@@ -122,13 +122,14 @@ class RunWaiter:
     Attributes:
         connector: the link; its `patience` is ignored.
         count_rows: returns how many new rows this node and those below it have; called each second.
-        list_nodes: returns the nodes that wait with this one, below it or in its process; likewise.
+        list_nodes: returns the nodes that wait with this one, below it or in its process; called
+            each second.
         on_connect: called whenever the parent has been reached.
         on_schedule: called with the seconds until the next run; None if the parent does not know.
         rows_step: the parent learns at once when the rows reach a multiple of this number. Other
             changes are sent at intervals that double, up to `MAX_ROWS_DELAY_S`.
-        has_schedule: whether the parent may know when the next run is due. If not, it is asked
-            only once for each connection, which shows that the connection works.
+        has_schedule: whether the parent may know when the next run is due. If not, the parent is
+            asked only once for each connection, which shows that the connection works.
         max_retry_delay: the most seconds between two attempts, if less than the idle heartbeat.
         gives_up_at: the monotonic time at which the wait fails.
         is_waiting: whether the call is open at the parent.

@@ -63,8 +63,9 @@ class AnswerOutcome(Enum):
 class StepRound(Protocol):
     """The algorithm's side of a round's steps: builds the requests and counts the ballots.
 
-    One thread makes all calls, that of the event loop if there is one. No call may block.
-    `PayloadError` means that the child violated the protocol; any other exception ends the round.
+    One thread makes all calls: the event loop's thread, if there is an event loop. No call may
+    block. `PayloadError` means that the child violated the protocol; any other exception ends the
+    round.
     """
 
     @property

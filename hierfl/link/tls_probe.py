@@ -1,4 +1,8 @@
-"""Shakes hands with a server by Python's `ssl`, whose errors have types; gRPC's have only words."""
+"""Finds out whether a server speaks TLS, and why its certificate is not trusted.
+
+gRPC reports a failed handshake only as text. This module makes its own handshake with Python's
+`ssl`, whose errors have types.
+"""
 
 from __future__ import annotations
 
@@ -45,8 +49,9 @@ def find_trust_problem(
     """Return why the server at "host:port" cannot be trusted; "" if it can, or does not answer.
 
     Args:
-        address: its host must be in the server's certificate.
-        root_certificates: the certificates to trust, PEM; None: those of this machine.
+        address: the server's address, whose host must be in the server's certificate.
+        root_certificates: the certificates to trust, PEM; None: the certificates that this machine
+            trusts.
         proxy: leads to the server; None: the connection is direct.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -157,7 +157,7 @@ class UsageLedger:
         """Add what an edge or a region has taken from its own ledger, without invalid entries.
 
         If a stream breaks before the reply that follows, the child sends the same entries again.
-        They count once.
+        The repeated entries count once.
         """
         sender = self._name_child(child)
         for node in nodes:
@@ -201,8 +201,8 @@ class UsageLedger:
     def _subtract_queueing(self, child: str, seconds: float) -> float:
         """Return the seconds of a request without those that an earlier request has counted.
 
-        A device that is late for a step reads the next message only after it has voted. It cannot
-        know for how long the message has waited, so that time would look like transfer.
+        A device that is late for a step reads the next message only after it has voted. The device
+        cannot know for how long the message has waited, so that time would look like transfer.
         """
         now = time.monotonic()
         sent_at = now - seconds

@@ -16,7 +16,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 MAX_NODES_PER_FRAME = 32
-"""Even with the longest names, so many entries fit into `frames.MAX_FRAMING_BYTES`."""
+"""The most nodes in a frame; even with the longest names, they fit `frames.MAX_FRAMING_BYTES`."""
 
 
 @dataclass
@@ -25,7 +25,7 @@ class SharedProcess:
 
     Attributes:
         node_count: the number of nodes.
-        step_s: the seconds that they have computed for steps so far.
+        step_s: the seconds that the nodes have computed for steps so far.
     """
 
     node_count: int = 1

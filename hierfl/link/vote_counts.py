@@ -20,7 +20,8 @@ _NOTE_PATTERN = re.compile(r"the vote of round \d+ waits for |\S+ votes alone in
 def is_passing_note(line: str) -> bool:
     """Return whether a vote's warning is only shown, and not kept with the result.
 
-    Such a line says who is awaited, or who votes alone. The result has a count of the latter.
+    Such a line says who is awaited, or who votes alone. The result counts the rounds in which a
+    node has voted alone.
     """
     return bool(_NOTE_PATTERN.match(line))
 
@@ -34,8 +35,8 @@ class VoteCounts:
         steps: the decisions that the nodes have got.
         bytes_up: the payload of the ballots.
         bytes_down: the payload of the decisions.
-        wait_us: the microseconds for which ballots have waited at the parent, for those of the
-            other nodes and for the count.
+        wait_us: the microseconds for which ballots have waited at the parent, for the ballots of
+            the other nodes and for the count.
         lone_rounds: how many of the `node_rounds` had no other node to vote with.
     """
 

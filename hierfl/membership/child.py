@@ -105,7 +105,7 @@ class ChildMembership:
     """A child's links to its parents. Times are seconds on any monotonic clock. Not thread-safe.
 
     Args:
-        parents: their names in the order of preference; the first is the child's own.
+        parents: the parents' names in the order of preference; the first is the child's own.
         now: the time.
         after: seconds without its parent, after which the child calls others or releases its own
             children.

@@ -55,7 +55,7 @@ class ParentDeadlines:
 
     Attributes:
         start: for enough children to begin a run.
-        grace: with a minimum of children, for the others once the minimum is there.
+        grace: with a minimum of children, for the other children once the minimum is there.
         arrival: with `failover`, for the next child at the start of a run.
         preparation: for a child that is collecting its data or children, from its first call.
         first_connection: with `failover`, for a child to find a parent that was started again.
@@ -66,7 +66,7 @@ class ParentDeadlines:
         restart: with a quorum below 1, for an edge or a region that has lost its connection; with
             `quorum.wait_for_slow_devices`, for such a device.
         stall: for a connected child that has too few children of its own.
-        first_stall: the same, if it has not had enough of them yet.
+        first_stall: for a connected child that has not yet had enough children of its own.
         retry: with `failover`, for enough children to begin a round again.
         suspension: before it admits a child again that keeps crashing.
     """

@@ -1,7 +1,7 @@
 """Decides which model a node may take for the result of a run.
 
 The cloud's goodbye names the round that started from the run's model. A node that connects after
-the end is told only that the run is over, and its last model may be that of any round.
+the end is told only that the run is over, and its last model may be from any round.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ def infer_best_round(
             as it does if a whole new run has passed while the node was away.
 
     Returns:
-        A round of the parent. It lies after the final base if only the cloud can know the model.
-        0: the node's last base, since the run may have stopped early at a parent that names no
-        round (one with `overlap`, or of a release before 0.3.0).
+        A round of the parent. This round lies after the final base if only the cloud can know the
+        model. 0: the node's last base, since the run may have stopped early at a parent that names
+        no round (one with `overlap`, or of a release before 0.3.0).
     """
     if announced:
         return announced

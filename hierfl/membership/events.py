@@ -82,7 +82,7 @@ class BaseAcknowledged(ChildEvent):
 
 @dataclass(frozen=True)
 class ChildDismissed(ChildEvent):
-    """The child takes no further part in the open round; `level` is that of the log line."""
+    """The child takes no further part in the open round; `level` is the log line's level."""
 
     reason: str
     level: int = logging.WARNING
@@ -130,8 +130,8 @@ class DevicesPlaced:
     """With `failover`, a round is being prepared.
 
     Attributes:
-        round: its number.
-        by_edge: at a parent of edges, the devices that are expected at each.
+        round: the round's number.
+        by_edge: at a parent of edges, the devices that are expected at each edge.
         behind: at an edge, the devices that have not finished the last round.
     """
 
@@ -147,7 +147,7 @@ class BaseChosen:
     Attributes:
         round: the round.
         hash: identifies the model.
-        is_change: whether the model was computed from that of the round before.
+        is_change: whether the model was computed from the model of the round before.
     """
 
     round: int

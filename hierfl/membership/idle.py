@@ -10,7 +10,7 @@ from fractions import Fraction
 from hierfl.config import Config
 
 IDLE_HEARTBEAT_S = 540.0
-"""The default of `quorum.idle_heartbeat`. Its pings keep a NAT's entry that lasts five minutes."""
+"""The default of `quorum.idle_heartbeat`. Its pings keep up a NAT entry of five minutes."""
 
 LEAD_S = 30.0
 """Seconds before a run at which a child confirms its connection, with time to replace it."""

@@ -1,14 +1,26 @@
-"""Notices a NAT that forgets silent connections, and chooses the cheapest way to wait behind it."""
+"""Notices a NAT that forgets silent connections, and chooses the cheapest way to wait behind it.
+
+Between runs, a child's connection to its parent carries almost nothing but pings. A NAT that
+forgets the connection between two pings breaks it. After repeated losses, the child therefore pings
+more often, or hangs up and connects again later if that costs fewer bytes.
+"""
 
 from __future__ import annotations
 
 from hierfl.membership.idle import compute_check_delay_s
 
 LOSSES_IN_A_ROW = 2
-"""One lost connection may be chance, such as the restart of a forwarder."""
+"""How many lost connections in a row point to a NAT.
+
+One lost connection may be chance, such as the restart of a forwarder.
+"""
 
 SHORTENING = 0.4
-"""From the default of 270 s, the pings go to 108, 43 and 17 s: below the usual 120, 60 and 30 s."""
+"""The factor by which the interval between pings shrinks.
+
+From the default of 270 s, the interval goes to 108, 43 and 17 s. These values are below the usual
+timeouts of NATs: 120, 60 and 30 s.
+"""
 
 MAX_SHORTENINGS = 3
 
@@ -16,7 +28,7 @@ NOTICE_S = 2.0
 """Seconds by which timers may be late."""
 
 RECONNECTION_PINGS = 50
-"""A new connection with its TLS handshake and first calls costs as much as so many pings."""
+"""The cost of a new connection with its TLS handshake and first calls, as a number of pings."""
 
 
 class NatEstimate:

@@ -28,7 +28,7 @@ UNLIMITED_GRACE_S = math.inf
 
 
 class PacedChild(Protocol):
-    """What a pace reads of a child; `ChildRecord` has it."""
+    """The attributes of a child that an `ExchangePace` reads; `ChildRecord` has them."""
 
     name: str
     member: MemberState

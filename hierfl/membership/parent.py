@@ -27,7 +27,7 @@ from hierfl.membership.states import (
 )
 
 MAX_RESTARTS = 2
-"""A child that dies after so many restarts without a finished round counts as crashing."""
+"""The number of restarts without a finished round after which a dying child counts as crashing."""
 
 
 class ParentPhase(Enum):
@@ -471,8 +471,8 @@ class ParentMembership:
     def is_settling(self, now: float) -> bool:
         """Return whether the first round waits for devices to get from other edges to their own.
 
-        Edges admit nobody before their parent is there. So if that was late, devices are calling
-        all edges, and chance decides which answers first.
+        Edges admit nobody before their parent is there. So if that parent was late, devices are
+        calling all edges, and chance decides which answers first.
         """
         if self._placed.round != 1:
             return False
@@ -560,7 +560,8 @@ class ParentMembership:
     def list_children_without_model(self, round_: int, now: float) -> list[str]:
         """Return the children that are likely to ask for the run's model, the base of a round.
 
-        They lack it, or may miss the goodbye, without which they cannot tell which base it is.
+        These children lack the model, or may miss the goodbye, without which they cannot tell which
+        base is the run's model.
         """
 
         def will_have_model(member: MemberState) -> bool:

@@ -17,13 +17,13 @@ MIN_RETRY_DELAY_S = 0.05
 """The shortest delay between two attempts, which is half the time without a parent so far."""
 
 FIRST_CONNECT_SPEEDUP = 10
-"""A child that was never admitted retries this many times as often: its parent may be starting."""
+"""How much faster a child retries if it was never admitted, since its parent may be starting."""
 
 DUPLICATE_TIMEOUT_S = 20.0
 """Seconds after which a process whose name was taken by another stops calling a vanished parent."""
 
 REFUSAL_HEARTBEATS = 25
-"""A refused attempt costs about as many bytes as the pings of so many idle heartbeats."""
+"""The approximate bytes of a refused attempt, as a multiple of an idle heartbeat's pings."""
 
 
 class RetryVerdict(Enum):

@@ -1,8 +1,8 @@
-"""Vectors in the host's memory, as NumPy arrays, or in that of an accelerator, such as a GPU.
+"""Vectors in the host's memory, as NumPy arrays, or on an accelerator, such as a GPU.
 
-Devices' steps of built-in algorithms work with both. They use arithmetic operators, which round
-identically, and the functions of this module. The class of vectors on an accelerator is
-`hierfl.learning.runtime.compute_device.GpuVector`.
+Devices' steps of built-in algorithms work with both kinds of vectors. These steps use arithmetic
+operators, which round identically, and the functions of this module. The class of vectors on an
+accelerator is `hierfl.learning.runtime.compute_device.GpuVector`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Detects devices whose vectors are opposed to those of most others, over many steps.
+"""Detects devices whose vectors are opposed to most other devices' vectors, over many steps.
 
-In a single step, honest vectors from different data differ as much as those of attackers. But all
-vectors can be compared with one common direction, such as the last change of the global model. Let
-s_i be the mean of sign(x_i) sign(direction) over the coordinates. Over many steps, the product
+In a single step, honest vectors from different data differ as much as the vectors of attackers. But
+all vectors can be compared with one common direction, such as the last change of the global model.
+Let s_i be the mean of sign(x_i) sign(direction) over the coordinates. Over many steps, the product
 s_i s_j has a mean near zero or above it for two honest devices, and a negative mean for an honest
 device and an attacker that reverses its vector. The direction need not reduce the loss.
 """

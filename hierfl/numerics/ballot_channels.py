@@ -54,8 +54,8 @@ def detect_majority_by_energy(
 
     Args:
         votes: the signs of each device, float32[d].
-        snr_db: 10 log10(snr); snr is the mean energy that arrives from one device, divided by that
-            of the noise on a subcarrier.
+        snr_db: 10 log10(snr); snr is the mean energy that arrives from one device, divided by the
+            mean energy of the noise on a subcarrier.
         rng: draws fading and noise.
     """
     positive = np.sum([vote > 0 for vote in votes], axis=0)

@@ -1,6 +1,6 @@
 """Small integers as packed bit planes, and counts of packed bits in such planes.
 
-Plane j holds bit j of all coordinates, so one bitwise operation processes hundreds of them.
+Plane j holds bit j of all coordinates, so one bitwise operation processes hundreds of coordinates.
 
 `BitPlaneCounter` buffers eight vectors. Full adders (carry-save, five operations for three bits of
 the same weight) then add them to the planes and produce carries for the next plane. This takes some
@@ -93,7 +93,7 @@ class BitPlaneCounter:
 
     Args:
         size: the bytes of a vector.
-        width: counts are modulo 2^width; None: they are exact. Weights are below it.
+        width: counts are modulo 2^width; None: they are exact. Weights are below `width`.
     """
 
     def __init__(self, size: int, width: int | None = None) -> None:

@@ -45,7 +45,7 @@ def rank_sampled_devices(
 ) -> Mapping[int, int]:
     """Map each sampled device's position in the cluster to its rank among the sampled devices.
 
-    The arguments are those of `sample_devices`.
+    `sample_devices` describes the arguments.
 
     >>> rank_sampled_devices(1, "east", 1, 0.4, 5)
     {3: 0, 4: 1}

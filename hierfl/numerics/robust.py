@@ -42,7 +42,7 @@ def compute_nearest_neighbor_median(d: int, rows: Callable[[slice], Vector]) -> 
     Nearest-neighbor mixing (Allouah et al. 2023, arXiv 2302.01772): each of K rows is replaced by
     the mean of its K - f nearest rows, including itself, with f = floor((K - 1) / 2). For any
     values of f of the rows, the distance of the result from the mean of the other rows is, in each
-    column, at most twice the largest distance between two of those.
+    column, at most twice the largest distance between two of these other rows.
 
     Args:
         d: the number of columns.

@@ -101,8 +101,8 @@ def sum_weighted_tallies(
 ) -> NDArray[np.float32]:
     """Return `factor` times the weighted sum of edges' tallies (sums of votes), float32[d].
 
-    They are added in float64, in the given order. No tally is decoded as a whole, because a model
-    can have hundreds of millions of coordinates.
+    The tallies are added in float64, in the given order. No tally is decoded as a whole, because a
+    model can have hundreds of millions of coordinates.
 
     Args:
         reports: the weight and the payload of each tally.

@@ -28,7 +28,8 @@ class SignVectorSum:
     def encode_counts(self) -> bytes:
         """Return the number of negative signs per coordinate, as bit planes.
 
-        Plane i has bit i of all counts. Their number depends only on how many vectors were added.
+        Plane i has bit i of all counts. The number of planes depends only on how many vectors were
+        added.
         """
         return b"".join(plane.tobytes() for plane in self._negatives.get_planes())
 
@@ -87,8 +88,8 @@ class VoteCounter(SignVectorSum):
         Returns:
             bits: uint8[ceil(d/8)], read-only; 1 where more than half of the votes are negative,
                 so 0 in a tie.
-            ties: the same, 1 where exactly half of the votes are negative; None if the number of
-                voters is odd.
+            ties: uint8[ceil(d/8)], 1 where exactly half of the votes are negative; None if the
+            number of voters is odd.
 
         Raises:
             ValueError: if there are no votes.

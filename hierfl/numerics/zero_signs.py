@@ -35,7 +35,7 @@ subnormal and never reaches 0, because it is rounded up.
 
 def locate_zero_signs(seed: int, round_: int, step: int) -> tuple[int, bool]:
     """Return a step's arguments `turn` and `opposite` of `make_cancelling_thresholds`."""
-    # The last of an odd number of steps is in a pair with that of the next round.
+    # With an odd number of steps, a round's last step is paired with the next round's last step.
     turn = crc32(f"{seed} {(round_ + 1) // 2} {(step + 1) // 2}".encode())
     return turn, (round_ + step) % 2 == 1
 
@@ -86,4 +86,4 @@ HALF_NEGATIVE_ZERO_THRESHOLDS = np.where(
     np.float32(0),
 )
 """With these thresholds, about every second 0 counts as negative, and nothing else is taken for 0.
-They are for a single vector, whose residual corrects it later."""
+The thresholds are for a single vector, whose residual corrects these signs later."""

@@ -1,4 +1,9 @@
-"""The comparison of the devices' models after a run: sums and counts, which each parent adds up."""
+"""The comparison of the devices' models after a run: sums and counts, which each parent adds up.
+
+With `adapt`, each device adapts the run's model to its own data, evaluates several kinds of models,
+and chooses the model that it uses. Parents get the evaluations as sums over samples, and the
+choices as numbers of devices.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +46,7 @@ class AdaptationSums:
     counts: Mapping[str, int] = field(default_factory=dict)
 
     def add_to_status(self, status: AdaptStatus) -> AdaptStatus:
-        """Return a reply that has these sums."""
+        """Return a copy of a reply to `AdaptRequest`, with these sums and counts in it."""
         if not self.evaluations:
             return status
         names = (*_EVALUATED, ALARMS) if ALARMS in self.evaluations else _EVALUATED
@@ -67,7 +72,9 @@ class AdaptationSums:
 
     @classmethod
     def from_arrays(cls, arrays: Mapping[str, Float64], devices: int) -> AdaptationSums:
-        """Return the sum of some devices' `to_arrays`, without the kinds that one of them lacks.
+        """Return the comparison in a secure sum of some devices' results of `to_arrays`.
+
+        A kind of model that some of these devices lack is left out.
 
         Raises:
             PayloadError: if the arrays are malformed.
@@ -101,7 +108,7 @@ class AdaptationSums:
 def merge_adaptation_sums(children: Mapping[str, AdaptationSums]) -> AdaptationSums:
     """Add the sums of children in their order.
 
-    A kind of model that one of them lacks is left out, so that all figures cover the same samples.
+    A kind of model that some child lacks is left out, so that all figures cover the same samples.
     """
     compared = {child: sums.evaluations for child, sums in children.items() if sums.evaluations}
     evaluations = {}

@@ -1,18 +1,19 @@
 """The sums for trivial baselines and the confusion matrix, which accompany an evaluation.
 
-They are kept apart from the sums of a task, so that users' `compute` methods never see them. Each
-is a float64 vector. For c classes and v target values per sample, they are:
+These sums are kept apart from the sums of a task, so that users' `compute` methods never see them.
+Each sum is a float64 vector. For c classes and v target values per sample, they are:
 
 - `examples` [1]: the number of samples that the sums cover.
 - `targets` [c]: the number of targets of each class; `hits` [c]: the correctly predicted ones.
 - `confusion` [c * c]: the counts by true class (row) and predicted class (column).
 - `predictions` [c]: how often each class was predicted, if they are too many for `confusion`.
 - `last_squared` [v], `last_absolute` [v]: the errors of repeating a window's last target.
-- `day_squared` [v], `day_absolute` [v]: those of the latest known target at the same time of day,
-  or else of the last one; `day_counts` [2]: their samples, and those with such an earlier target.
+- `day_squared` [v], `day_absolute` [v]: the errors of repeating the latest known target at the same
+  time of day, or else the last target; `day_counts` [2]: the number of samples that these errors
+  cover, and the number of samples that have such an earlier target.
 - `zero_squared` [1], `zero_absolute` [1]: the errors of reconstructing standardized inputs as 0.
 
-With `secure-sum`, they are masked; with differential privacy, none of them leaves a device.
+With `secure-sum`, the sums are masked; with differential privacy, none of the sums leaves a device.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ from hierfl.errors import PayloadError
 BaselineSums = Mapping[str, npt.NDArray[np.float64]]
 
 MAX_COUNTED_CLASSES = 1000
-"""With more classes, no counts are sent: there is neither a baseline nor a recall."""
+"""The most classes for which counts are sent; with more, there is no baseline and no recall."""
 
 MAX_CONFUSION_CLASSES = 50
-"""With more classes, there is no confusion matrix, whose size grows with their square."""
+"""The most classes for which there is a confusion matrix, whose size grows with their square."""
 
 _FIXED_LENGTHS = {"examples": 1, "day_counts": 2, "zero_squared": 1, "zero_absolute": 1}
 

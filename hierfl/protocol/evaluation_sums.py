@@ -104,7 +104,10 @@ class EvaluationSums:
         return cls(sums, float(worst), _read_metadata_sums(data, _BASELINE_KEY), split)
 
     def to_arrays(self) -> dict[str, Float64]:
-        """Return all that can be added, by unique names; the worst device's metric cannot."""
+        """Return the sums as arrays with unique names, without the worst device's metric.
+
+        A secure sum adds these arrays over devices, and the worst metric cannot be added.
+        """
         parts = {"sums": self.sums, "baseline": self.baseline, "split": self.split}
         return {
             f"{part}/{name}": np.asarray(value, np.float64)

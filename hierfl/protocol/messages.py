@@ -45,8 +45,8 @@ class Base:
         evaluate: whether devices evaluate the base on their test data.
         first: the `hash_model` of the base, for a device that may have built this model. Only nodes
             of revision 2 of the protocol know this field.
-        best: the round whose base was the best model so far; 0: unknown. Nodes keep it. Only those
-            of revision 3 know this field.
+        best: the round whose base was the best model so far; 0: unknown. Nodes keep that model.
+            Only nodes of revision 3 know this field.
         steps: with `round_time`, the steps that the edge has taken in the last round; 0: unknown.
         references: with `evaluate`, for edges, regions and devices that can move: the earlier
             rounds with whose evaluations this one is compared, and then this round. Only nodes of
@@ -81,9 +81,9 @@ class BaseAck:
     """Reply to `Base`: the node has loaded the model that the round starts from.
 
     Attributes:
-        hash: `hash_model` of its base.
+        hash: the `hash_model` of the node's base.
         examples: the number of samples of the node or its cluster.
-        opening: its contribution to the round's opening, if the algorithm has one.
+        opening: the node's contribution to the round's opening, if the algorithm has one.
         traffic: from edges and regions, `TierTraffic.to_list` of all links below.
         faults: from edges and regions, `FaultCounts.to_list` of all nodes below.
         evaluated: `EvaluationSums.to_bytes`, if it was requested and the node has test data.
@@ -93,7 +93,7 @@ class BaseAck:
             revision 5 know this field.
         evaluators: the number of devices that have evaluated the base. This field and the following
             ones answer `Base.references`; see `hierfl.rounds.evaluation_history`.
-        group_id: a hash of these devices.
+        group_id: a hash of the devices that have evaluated the base.
         compared: the rounds of `Base.references` in which other devices evaluated.
         joined: the rounds of `compared` since which a device has joined.
         common: for each round of `compared`, this round's and that round's sums over the devices
@@ -136,7 +136,8 @@ class Round:
 class Redo:
     """Request to repeat a finished round, given the results of its votes (the decisions).
 
-    A device that lost its state in the last round needs it before it can load the next model.
+    A device that lost its state in the last round needs this request before it can load the next
+    model.
 
     Attributes:
         examples: the number of samples of the cluster (n_q).

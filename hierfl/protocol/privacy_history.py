@@ -10,7 +10,7 @@ PrivacyHistory = Mapping[tuple[float, float], int]
 """The number of released gradients, by their (sample rate, noise multiplier)."""
 
 MIN_NOISE_MULTIPLIER = 1e-6
-"""Less noise gives no privacy, and can make the accountant divide by zero."""
+"""The smallest valid noise. Less gives no privacy, and can make the accountant divide by zero."""
 
 MAX_MECHANISMS = 1000
 """The largest number of pairs (sample rate, noise multiplier) that is accepted from a child."""

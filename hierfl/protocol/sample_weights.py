@@ -84,7 +84,7 @@ class SampleWeights:
             claimed: the samples that each child reports, by node id; at least 1.
             times: how often each sample is counted in `claimed`.
             held: the samples that each child holds, if only some of its devices took part in what
-                it reports; None: all did. The median is that of these samples.
+                it reports; None: all did. The median is taken over the held samples.
         """
         if self.equal:
             return dict.fromkeys(claimed, 1)

@@ -15,7 +15,7 @@ from hierfl.numerics.accelerator import is_finite
 FLOAT32_LE = np.dtype("<f4")
 
 MIN_THREADED_HASH_COORDINATES = 1 << 18
-"""A smaller model is hashed so quickly that a thread gains too little."""
+"""The fewest coordinates that are hashed in a thread; a smaller model would gain too little."""
 
 
 def vector_to_bytes(vector: np.ndarray) -> bytes:

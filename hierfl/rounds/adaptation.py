@@ -33,7 +33,8 @@ class AdaptationPoller:
         config: the configuration.
         grid: the link to the children.
         sum_masked: at an edge with `secure-sum`, returns the devices' sums for the final base's
-            round. It is called when none is at work any longer; nothing else here waits.
+            round. This function is called when no device is at work any longer; nothing else here
+            waits.
     """
 
     def __init__(

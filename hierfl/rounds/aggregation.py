@@ -20,9 +20,10 @@ class ChildResult:
     Attributes:
         share: p_q, the child's share of the samples that took part.
         examples: the samples that count for the child; proportional to `share`.
-        loss: the mean loss of its devices' minibatches.
-        buffers: its model's buffers, as the bytes of float32[b].
-        change: the change of its model, float32[d]; only with `Aggregation.needs_each_change`.
+        loss: the mean loss of the child's devices' minibatches.
+        buffers: the buffers of the child's model, as the bytes of float32[b].
+        change: the change of the child's model, float32[d]; only with
+            `Aggregation.needs_each_change`.
     """
 
     share: float

@@ -190,7 +190,7 @@ class RoundCoordinator:
         """Send the messages of `make_round_requests`, and wait for the reports.
 
         Children that lack the base get it again, and run the round once they have it. The quorum
-        needs them if one of the others dies.
+        needs these children if another child dies.
 
         Raises:
             RunFailed: if there is no quorum any longer.
@@ -550,7 +550,8 @@ class RoundCoordinator:
     def bound_privacy_histories(self) -> PrivacyHistory:
         """Return an upper bound on the noisy gradients that any one device has released.
 
-        It covers the devices that have the base model; none has spent a larger privacy budget.
+        The bound covers the devices that have the base model; none of these devices has spent a
+        larger privacy budget.
         """
         return bound_histories(decode_history(ack.privacy) for ack in self.acks.values())
 

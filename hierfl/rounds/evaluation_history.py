@@ -36,7 +36,7 @@ class CommonSums:
 
     Attributes:
         new: the sums of the new model; None if no common device is known.
-        earlier: the sums of the earlier model; None likewise.
+        earlier: the sums of the earlier model; None if no common device is known.
         has_joined: whether a device has joined since the earlier evaluation.
     """
 
@@ -134,7 +134,7 @@ class EvaluationHistory:
         children: Mapping[str, GroupEvaluation],
         total: EvaluationSums,
     ) -> GroupEvaluation:
-        """Store a round's evaluations, and compare them with those of earlier rounds.
+        """Store a round's evaluations, and compare them with the evaluations of earlier rounds.
 
         Args:
             references: the earlier rounds, then the present one. Other rounds are forgotten.

@@ -342,8 +342,8 @@ class RoundFollower(ABC):
     def _continue_finished_run(self, start: Step, base: Base) -> None:
         """Begin a round from the final model of a run that is extended; write a checkpoint.
 
-        A model that comes with `base.change` replaces the final one. It is the rounded copy that a
-        region would have sent if the run had been longer from the start.
+        A model that comes with `base.change` replaces the final one. That model is the rounded copy
+        that a region would have sent if the run had been longer from the start.
         """
 
     @abstractmethod

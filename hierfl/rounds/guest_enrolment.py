@@ -1,8 +1,9 @@
 """With `failover`: devices whose edge is missing at the start of a run enrol through other edges.
 
-Such an edge merges its guests' data summaries for each missing edge, and reports them apart from
-its own. The parent uses them only in place of an edge that has not enrolled, so no device's data
-count twice, and the model has outputs for the classes that only these devices have.
+An edge with such guests merges the guests' data summaries for each missing edge, and reports these
+summaries apart from its own summary. The parent uses the guests' summaries only in place of an edge
+that has not enrolled, so no device's data count twice, and the model has outputs for the classes
+that only these devices have.
 """
 
 from __future__ import annotations

@@ -48,7 +48,8 @@ def download_parent_model(
 ) -> bool | None:
     """Do what `fetch_parent_model` does, but return None if the parent offers no model.
 
-    The model with the hash `known` is not downloaded; by default, that is the one in the folder.
+    The model with the hash `known` is not downloaded; by default, `known` is the hash of the model
+    in the folder.
     """
     if known is None:
         known = read_model_hash(find_common_model(folder) / RunFiles.DESCRIPTION)

@@ -1,4 +1,9 @@
-"""Tells a cloud that has lost its repeated runs which nodes still have a model of them."""
+"""Tells a cloud that has lost its repeated runs which nodes still have a model of them.
+
+With `repeat`, each run goes on from the model of the run before. A cloud that has lost its folder
+of runs would start from scratch. So each node says in its `Hello` whether it holds a model, and the
+cloud checks these reports before its first run.
+"""
 
 from __future__ import annotations
 

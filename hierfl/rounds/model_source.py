@@ -1,6 +1,7 @@
 """Decides where an edge or a region gets the files of a model whose trained values it holds.
 
-Its parent applies the same rule, and so knows whether it must stay after the run to offer them.
+The node's parent applies the same rule, and so knows whether it must stay after the run to offer
+the files.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from hierfl.link.frames import REVISION_FETCHES_MODEL
 
 
 class ModelSource(Enum):
-    """Where the files come from.
+    """Where an edge or a region gets the files of the trained model.
 
     Attributes:
         CHECKPOINT: the trained parameters and the enrolment's facts are the whole model.
@@ -28,7 +29,10 @@ class ModelSource(Enum):
 
 
 def choose_model_source(config: Config, fingerprint: str, buffers: int) -> ModelSource:
-    """Return the source for a model with this `FlatModel.fingerprint` and so many buffer values."""
+    """Return where a model's files come from.
+
+    `fingerprint` is the model's `FlatModel.fingerprint`; `buffers` is its number of buffer values.
+    """
     digest = ConfigDigest.from_text(fingerprint)
     tensors = [] if digest is None else [*digest.keys.values()]
     is_listed = any(text.endswith(", trained") for text in tensors)  # a long list is only hashed

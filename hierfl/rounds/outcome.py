@@ -70,7 +70,7 @@ def decide_late_outcome(config: Config, state: Path, name: str) -> Outcome:
 
 
 class ModelKeeper:
-    """Gets a run's model, makes it a node's own, and only then replaces its working model.
+    """Gets a run's model, makes it a node's own, and only then replaces the node's working model.
 
     Args:
         config: the configuration.
@@ -104,7 +104,8 @@ class ModelKeeper:
 
         Raises:
             RunFailed: if no parent offers a missed model in time. A node of `hierfl run` or of
-                Flower's engine only warns, since its failure would count as that of the whole run.
+                Flower's engine only warns, since its failure would count as a failure of the whole
+                run.
         """
         if outcome is Outcome.NOT_IMPROVED:
             log.warning(
@@ -119,7 +120,7 @@ class ModelKeeper:
             name = self._folder.stem
             log.warning("%s has missed the end of the run: requesting the final model", name)
         elif not self.wait_for_model(parents):
-            self._save(save_held)  # that of an earlier round; no later run will bring a better one
+            self._save(save_held)  # an earlier round's model; no later run will bring a better one
             if parents:
                 self._report_missed_model(parents[0])
 

@@ -143,7 +143,8 @@ class RoundRunner:
     def open_round(self, lr: np.float32, evaluate: bool = False) -> list[Message]:
         """Send the children the model that the round starts from (the base).
 
-        If the algorithm exchanges gradients before the first step, combine those of the children.
+        If the algorithm exchanges gradients before the first step, combine the children's
+        gradients.
 
         Args:
             lr: the round's learning rate.
@@ -305,7 +306,7 @@ class RoundRunner:
         return self.sample_weights.cap_examples(claimed, steps, held)
 
     def _compute_each_change(self, algorithm_state: State) -> dict[int, np.ndarray]:
-        """Return each child's change; their mean by the shares is that of `_compute_change`."""
+        """Return each child's change; `_compute_change` gives their mean by the shares."""
         reports = self.coordinator.reports
         uplinks = self._get_region_uplinks()
         shares = self._compute_shares()

@@ -84,7 +84,7 @@ def choose_summed_shapes(offers: Sequence[ArrayShapes]) -> ArrayShapes:
 def mask_arrays(
     arrays: NamedArrays, shapes: ArrayShapes, added: Sequence[bytes], subtracted: Sequence[bytes]
 ) -> bytes:
-    """Return a device's part of a sum; it adds 0 to the arrays that it lacks.
+    """Return a device's masked part of a sum, with 0 for the arrays that the device lacks.
 
     Args:
         arrays: the device's values.

@@ -1,8 +1,8 @@
 """Key agreement for secure aggregation: derives the mask keys from the devices' key pairs.
 
-A device draws a key pair whenever it starts a round, and votes at most once in each step with it.
-So a mask covers one ballot only, whatever is repeated, restarted or lost. All derivations are those
-of `cryptography`: X25519 (RFC 7748) and HKDF with SHA-256 (RFC 5869).
+A device draws a key pair whenever it starts a round, and votes at most once in each step with that
+pair. So a mask covers one ballot only, whatever is repeated, restarted or lost. All derivations
+come from the package `cryptography`: X25519 (RFC 7748) and HKDF with SHA-256 (RFC 5869).
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ def find_ring_neighbours(voters: Sequence[int], position: int) -> list[int]:
 
     Args:
         voters: the positions of the devices that vote, sorted.
-        position: the position of one of them.
+        position: the position of one of the voters.
 
     >>> find_ring_neighbours([0, 1, 2, 5], 1)
     [0, 2, 5]

@@ -58,7 +58,7 @@ class ProcessCostReporter(PeriodicThread):
     Args:
         names: the nodes of this process that report.
         watts: the power of a busy core, by node name or pattern.
-        meters: the command that prints a node's watts, likewise.
+        meters: the command that prints a node's watts, by node name or pattern.
         send: called with (node, message).
         get_device_costs: on an edge, returns the metrics of its devices by name.
         root: see `MachineSensors`.
@@ -223,7 +223,7 @@ class CostReporter(ProcessCostReporter):
 
 
 def open_usage_ledger(config: Config, parent: str, ledger: UsageLedger) -> None:
-    """Let a parent of a topology record the usage below it; with `privacy`, not that of devices."""
+    """Let a parent record the usage of the nodes below it; with `privacy`, not of devices."""
     tree = config.tree
     roles = tree.roles
     if config.privacy is not None and any(
@@ -260,8 +260,9 @@ class DeviceCostTracker:
         """Return the devices' metrics by name.
 
         `answer_s` is the mean of the answers that are new since the last call. A device that
-        reports has it whenever it has `gradient_s`, until newer answers replace it: the two times
-        together tell why the device is slow. Other devices, such as boards, have only new means.
+        reports has `answer_s` whenever it has `gradient_s`, until newer answers replace it: the two
+        times together tell why the device is slow. Other devices, such as boards, have only new
+        means.
         """
         costs = dict[str, NodeCostMetrics]()
         now = time.monotonic()

@@ -111,8 +111,8 @@ class LinkTraffic:
 
     Attributes:
         traffic: `TierTraffic.to_list`.
-        float32: the same if all numbers had been sent as float32; empty from edges of 0.1.0.
-        faults: `FaultCounts.to_list`, likewise.
+        float32: the traffic if all numbers had been sent as float32; empty from edges of 0.1.0.
+        faults: `FaultCounts.to_list`; empty from edges of 0.1.0.
     """
 
     traffic: TierTrafficField
@@ -137,7 +137,7 @@ class VotesCounted:
 class AppTotals:
     """Progress message: what a process of an app's edge or region has counted since its start.
 
-    Unlike `VotesCounted`, it makes up for earlier messages that were lost.
+    Unlike `VotesCounted`, this message makes up for earlier messages that were lost.
 
     Attributes:
         process: a random number that changes when the node restarts.
@@ -156,7 +156,7 @@ class RepliesAwaited:
 
     Attributes:
         replies: each child that the round waits for, and since when, in seconds since 1970.
-        ballots: the same for the children that a vote waits for.
+        ballots: each child that a vote waits for, and since when, in seconds since 1970.
     """
 
     replies: TupleOf[tuple[StrictText, SecondsField]] = ()
@@ -224,7 +224,7 @@ class ForwardedProgress:
     """A progress message from a node below a region, which the region passes to its parent.
 
     Attributes:
-        node: the edge or region that sent it.
+        node: the edge or region that sent the message.
         progress: the message.
     """
 
@@ -283,7 +283,7 @@ def parse_child_progress(
     With `reach`, an edge may also report the costs of the devices that can move to it.
 
     Raises:
-        PayloadError: if the bytes are malformed, or the progress is that of another node.
+        PayloadError: if the bytes are malformed, or the progress is about another node.
     """
     progress = decode_progress_json(data)
     if not isinstance(progress, ForwardedProgress):

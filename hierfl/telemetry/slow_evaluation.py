@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 
 MIN_EVALUATION_S = 0.5
-"""Less time than this is not worth advice."""
+"""The seconds of evaluation up to which the user gets no advice."""
 
 SLOW_EVALUATION_NOTE = (
     "evaluations take most of the run's time, since they use the small batches of your test "
@@ -16,7 +16,11 @@ SLOW_EVALUATION_NOTE = (
 )
 
 _small_batches = SimpleNamespace(seconds=0.0)
-"""Of the whole process: each of the devices that share one takes only a part of its time."""
+"""The seconds that the whole process has spent on evaluations in small batches.
+
+The count is not per device, because each of the devices that share a process takes only a part of
+the process's time.
+"""
 
 
 @contextmanager

@@ -75,8 +75,8 @@ def wait_for_valid_certificate(config: Config, name: str) -> None:
 def retry_until_valid(read: Callable[[], T]) -> T:
     """Call `read` until it no longer raises `CertificateNotYetValid`, and return its result.
 
-    A Raspberry Pi has no clock of its own: after a start, its time is that of the last shutdown
-    until a time server is reached.
+    A Raspberry Pi has no clock of its own: after a start, its clock goes on from the time of the
+    last shutdown until a time server is reached.
     """
     has_warned = False
     while True:

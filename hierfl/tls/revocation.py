@@ -79,8 +79,8 @@ class RevocationList:
         """Return whether a peer is revoked.
 
         Args:
-            name: the name in its certificate, or in its hello.
-            serial: its certificate's serial number; None: it has no certificate.
+            name: the name in the peer's certificate, or in the peer's hello.
+            serial: the serial number of the peer's certificate; None: the peer has no certificate.
 
         Raises:
             LinkError: see `read`. Then no child can be admitted.
@@ -92,7 +92,7 @@ class RevocationList:
         """Read and parse the file; a missing file is empty unless it is `required`.
 
         Raises:
-            LinkError: if it cannot be read, or if it is not clear whom a line revokes.
+            LinkError: if the file cannot be read, or if it is not clear whom a line revokes.
         """
         try:
             data = self.file.read_bytes()
