@@ -45,7 +45,7 @@ _HOLDS_COMMON = {HOLDS_KEY: "common"}
 
 
 class AdaptationWorker:
-    """The thread in which the devices of one process adapt, one after the other.
+    """The thread in which the devices of one process adapt the model, one after the other.
 
     Args:
         waits: whether a device answers only when it has finished, because its process ends then.
@@ -67,20 +67,23 @@ class AdaptationWorker:
         """Wait for a device's work after the run; return False if it has no model to adapt.
 
         Args:
-            device: the device; it begins now if no request has reached it.
+            device: the device; its adaptation begins now if no request has started the adaptation.
             best: the round that started from the run's best model; 0: unknown.
         """
         job = self._adapters[device].start(best) if device in self._adapters else None
         return job is not None and job.result() is not None
 
     def close(self) -> None:
-        """Stop the work after its current step."""
+        """Stop the adaptation after its current step, and cancel the jobs that have not begun."""
         self.is_closed.set()
         self.executor.shutdown(cancel_futures=True)
 
 
 class _DeviceAdapter:
-    """The work of one device. Its replica is not touched: a restarted cloud may still need it."""
+    """Adapts a copy of the run's model on one device.
+
+    The device's replica is not touched, because a restarted cloud may still need the replica.
+    """
 
     def __init__(
         self, worker: AdaptationWorker, device: TrainingDevice, trainer: DeviceTrainer, folder: Path
@@ -95,7 +98,7 @@ class _DeviceAdapter:
         self._progress = 0.0
 
     def answer(self, request: AdaptRequest) -> AdaptStatus:
-        """Begin the work if necessary, and return its status."""
+        """Begin the device's adaptation if necessary, and return the adaptation's status."""
         job = self.start(request.best)
         if job is None:
             return AdaptStatus()
@@ -110,7 +113,7 @@ class _DeviceAdapter:
         return sums.add_to_status(AdaptStatus(finished=1)) if sums.evaluations else AdaptStatus()
 
     def start(self, best: int) -> Future[AdaptationSums] | None:
-        """Return the work, which begins with the first call; None without the run's model."""
+        """Return the adaptation job, which the first call starts; None without the run's model."""
         device = self._device
         if device.start.round not in self._jobs:
             checkpoint = device.read_final_checkpoint(best)
@@ -150,7 +153,11 @@ class _DeviceAdapter:
             return AdaptationSums()
 
     def _count_gradients(self) -> int:
-        """Return the run's gradients; from the settings, so that a restart changes nothing."""
+        """Return the number of gradients that the device has computed in the run.
+
+        The number comes from the settings, so that a restart changes nothing. With `round_time` the
+        settings do not fix the number, so the replica's count is used if there is a count.
+        """
         device = self._device
         settings = self._config.algorithm
         if settings.round_time and device.replica.gradient_count:
@@ -194,7 +201,7 @@ def complete_fetched_model(config: Config, name: str, folder: Path, fetched: Pat
 def _save_first_model(
     config: Config, name: str, folder: Path, trainer: DeviceTrainer, rounds: int
 ) -> None:
-    """Give a device without a model the common one, in case it is killed while it adapts.
+    """Save the common model for a device without a model, which may be killed while it adapts.
 
     Any other device goes on with the model that it has, which may suit its data far better.
     """
@@ -213,8 +220,8 @@ def _adapt_and_save(
 ) -> AdaptationSums:
     """Choose a device's model and write its folder; return the comparison.
 
-    If the choice fails, the comparison is empty and the folder gets the common model. If it is
-    cancelled, the folder stays as it is.
+    If the choice fails, the comparison is empty and the folder gets the common model. If the choice
+    is cancelled, the folder stays as it is.
 
     Raises:
         HierflError: if not even the common model can be written.

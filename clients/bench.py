@@ -47,10 +47,11 @@ class DeviceBenchmark:
         step_s: estimated seconds per step of the federation, if all devices are like this one and
             links take no time; without the cloud's part of a round.
         sent_bytes_per_step: payload bytes that the device sends per step, averaged over the run.
-        received_bytes_per_step: payload bytes that it receives per step.
+        received_bytes_per_step: payload bytes that the device receives per step.
         peak_memory_bytes: peak memory of this process, bytes.
         threads: the device's number of threads, with which the times above were measured.
-        gradient_s_by_threads: seconds per gradient with one thread, with these, and on all cores.
+        gradient_s_by_threads: seconds per gradient with one thread, with `threads` threads, and on
+            all cores.
     """
 
     parameter_count: int

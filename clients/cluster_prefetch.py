@@ -12,11 +12,11 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.responder import VoteHandler
 
 MAX_PREFETCHED_VALUES = 1 << 16
-"""The most input values of a minibatch that is worth its memory at each device of a cluster."""
+"""A minibatch with more input values is not worth keeping in memory for each device."""
 
 
 class ClusterPrefetcher:
-    """Prefetches for all its devices when the first of them is asked to vote in a step."""
+    """Makes all devices' minibatches when the first device of a cluster is asked for its vote."""
 
     def __init__(self) -> None:
         self._devices: list[TrainingDevice] = []

@@ -1,4 +1,4 @@
-"""Connects the devices of a process to their edges, and lets one compute at a time."""
+"""Connects the devices of a process to their edges, and lets one device compute at a time."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ class DeviceConnections:
         plan: the algorithm and the sizes of frames, which are the same for all devices.
         access: how the devices reach their edges.
         devices: the devices by name.
-        trainers: their trainers.
+        trainers: each device's trainer.
         before_vote: called with a device's name before each of its votes.
-        folders: each device's model folder, whose earlier models it reports to the cloud.
+        folders: each device's model folder, whose earlier models the device reports to the cloud.
 
     Attributes:
         cost_reporter: sends CPU, memory and power usage to the edges within its `with` block.
@@ -86,7 +86,10 @@ class DeviceConnections:
             on_end(name, best)
 
     def _has_edge_other_model(self, name: str) -> bool:
-        """Ask only the edge that has sent the final base: another may be in an earlier run."""
+        """Return whether a device's edge offers another model than the device has.
+
+        Only the edge that has sent the final base is asked: another edge may be in an earlier run.
+        """
         client = self._clients[name]
         device = self._devices[name]
         if isinstance(client, FailoverClient) and client.last_parent != device.edge:
@@ -98,7 +101,7 @@ class DeviceConnections:
     ) -> PlainLinkClient | FailoverClient:
         """Return a device's link to its edge, or its links to all edges that it may move to.
 
-        Their frames have at most `max_frame` bytes.
+        The frames of these links have at most `max_frame` bytes.
         """
         config = self._config
         device = self._devices[name]
@@ -152,7 +155,11 @@ class DeviceConnections:
             report_held_models(self._folders[name], descent, partial(self._send_progress, name))
 
     def _make_usage_reporter(self, name: str) -> UsageReporter | None:
-        """Return None with `privacy`, whatever an edge asks for: times depend on the samples."""
+        """Return the reporter of a device's resource usage; None with `privacy`.
+
+        With `privacy` a device reports nothing, whatever an edge asks for, because the device's
+        times depend on its samples.
+        """
         is_private = self._config.privacy is not None
         return None if is_private else self.cost_reporter.make_usage_reporter(name)
 

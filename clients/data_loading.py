@@ -72,11 +72,11 @@ class TrainerLoader:
         self._sample_counts: dict[str, tuple[int, Hashes | None]] = {}  # for `repeat.when.rows`
 
     def open_ledgers(self) -> None:
-        """Read what each device has spent of its privacy; leave out those at their limit.
+        """Read each device's spent privacy budget; leave out the devices at their limit.
 
         Raises:
             ConfigError: without `repeat`, if no device can take part.
-            NodeSkipsRun: with `repeat`, likewise.
+            NodeSkipsRun: with `repeat`, if no device can take part.
         """
         config = self._config
         for name, upstream in [*self._access.upstream.items()]:
@@ -115,7 +115,7 @@ class TrainerLoader:
             load_previous_model(config, trainer, name, self._state_folder, query)
             if config.repeat is not None and config.repeat.when is not None:
                 save_sample_count(self._state_folder, name, *self._sample_counts.pop(name))
-        has_tokens = any(uses_token_targets(one.task) for one in trainers.values())
+        has_tokens = any(uses_token_targets(trainer.task) for trainer in trainers.values())
         held_out = [trainer.held_out for trainer in trainers.values()]
         drops_last = any(samples is not None and samples.drops_last for samples in held_out)
         unset_settings = list_unset_settings(config, None, has_tokens, drops_last)
@@ -128,8 +128,8 @@ class TrainerLoader:
     def save_trained_samples(self, name: str) -> None:
         """Record which samples a device trains on; only the first call writes.
 
-        Call it when the device votes, and not earlier: a device that is refused for another split
-        has learnt none of its samples.
+        Call this method when the device votes, and not earlier: a device that is refused for
+        another split has learnt none of its samples.
         """
         if record := self._unsaved_samples.pop(name, None):
             record.save()

@@ -143,7 +143,8 @@ class TrainingDevice(RoundFollower):
             round_state: the device's progress within the current round.
             answer_adaptation: set by an `AdaptationWorker`; by default, the device does not adapt.
             on_new_run: called with the identifier of a run before the device joins it.
-            adaptation_sums: with `secure-sum`, its comparison of models, once it has adapted.
+            adaptation_sums: with `secure-sum`, the device's comparison of models, once the device
+                has adapted the model.
             masked_sums: answers the requests for secure sums of metrics.
         """
         settings = plan.algorithm.settings
@@ -283,7 +284,7 @@ class TrainingDevice(RoundFollower):
             self._begin_round(self.start, DeviceRoundState(base.rests))
 
     def _join_placed_cluster(self, base: Base) -> bool:
-        """Join the cluster that a base names; return whether anything about it has changed."""
+        """Join the cluster that a base names; return whether the cluster has changed."""
         has_changed = self.location.join_cluster(base.placement, base.selected)
         if self.location.is_newcomer:  # a part of the state may belong to another cluster
             self.algorithm.renew_device_state(self.replica.state)
@@ -326,7 +327,10 @@ class TrainingDevice(RoundFollower):
         return [PRIVATE_MODEL_WARNING] if lines and is_withheld else lines
 
     def _evaluate_base(self) -> bytes:
-        """Return the evaluation of the round's base; b"" if there is none, or it is too late."""
+        """Return the evaluation of the round's base; b"" if there is no evaluation.
+
+        The device evaluates the base once, and only before it has begun the round's steps.
+        """
         round_state = self.round_state
         if round_state.evaluated is None and not self._has_begun:
             is_former = self.config.repeat is not None and self.start.round == 1

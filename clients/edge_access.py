@@ -18,10 +18,10 @@ class EdgeAccess:
 
     Args:
         config: the configuration.
-        folders: each device's model folder, whose model it describes to its edge.
+        folders: each device's model folder, whose model the device describes to its edge.
         token: see `hierfl.clients.main.run`.
-        patience: likewise.
-        own_name: likewise.
+        patience: see `hierfl.clients.main.run`.
+        own_name: see `hierfl.clients.main.run`.
 
     Attributes:
         upstream: the options of each device's link to its edge.

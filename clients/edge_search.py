@@ -48,7 +48,7 @@ class EdgeSearch(Generic[T]):
         self._errors: dict[str, HierflError] = {}
 
     def run(self) -> T:
-        """Return the first result; the other calls are cancelled.
+        """Return the result of the first edge that replies; the calls to other edges are cancelled.
 
         Raises:
             HierflError: the error of the device's own edge, or the news that the run is over.
@@ -72,7 +72,7 @@ class EdgeSearch(Generic[T]):
                 canceller.cancel()
 
     def _probe_edges(self) -> None:
-        """Find out which edges work: an open call does not tell."""
+        """Find out which edges work, since a call that is still open does not show that."""
         working = {edge: self._is_working(self._options_by_edge[edge]) for edge in self._open_calls}
         # Good news first, since any event can start the next call.
         for edge in sorted(working, key=working.__getitem__, reverse=True):

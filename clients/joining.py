@@ -48,7 +48,12 @@ def join_federation(
         overrides = [f"security.certs={json.dumps(str(certs))}", *overrides]
     entry = pb.Entry(name=own_name, revision=PROTOCOL_REVISION)
     proxy = next(
-        (each.removeprefix("proxy=") for each in overrides if each.startswith("proxy=")), None
+        (
+            override.removeprefix("proxy=")
+            for override in overrides
+            if override.startswith("proxy=")
+        ),
+        None,
     )
     assignment = register_at_parent(
         address, entry, JOIN_TIMEOUT_S, credentials, JOIN_TIMEOUT_S, proxy

@@ -1,7 +1,8 @@
-"""At which edge a device votes, and with whom.
+"""Tracks at which edge a device votes, and with which other devices.
 
-At a round's start, all edges of one parent have the same model, so a device can change its edge
-there: after a failure, or with `mobility`. The parent decides this, and says so with the model.
+At a round's start, all edges of one parent have the same model, so a device can change its edge at
+that moment: after a failure, or with `mobility`. The parent decides which device is at which edge,
+and sends this placement with the model.
 """
 
 from __future__ import annotations

@@ -35,8 +35,8 @@ log = logging.getLogger(__name__)
 class DeviceProcess:
     """One run of the devices that share a process; if one device fails, all are stopped.
 
-    `run` goes through the three phases `startup`, `serve` and `shutdown`. Use an instance once.
-    The arguments are those of the function `run` of this module.
+    `run` goes through the three phases `startup`, `serve` and `shutdown`. Use an instance once. The
+    class takes the same arguments as the function `run` of this module.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class DeviceProcess:
         return device
 
     def _set_threads(self, name: str, trainer: DeviceTrainer, chosen: int | None, run: str) -> None:
-        """Give a device the threads that it has recorded for a run, or else the chosen ones."""
+        """Use the thread count that a device has recorded for a run, or else the chosen count."""
         threads = keep_run_threads(self._state_folder, run, name, chosen)
         trainer.model.threads = threads
         if threads is not None:

@@ -1,8 +1,8 @@
 """Masks a device's metrics, so that its edge can read only their sum over three or more devices.
 
 `hierfl.edge.masked_sums` has the edge's side. A device draws new keys for each sum. Two sums of the
-same metrics over different devices would reveal those of a single device, so a device takes part
-with only one set of others, also after a restart.
+same metrics over different devices would reveal the metrics of a single device, so a device takes
+part with only one set of other devices, also after a restart.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 
 class SummedDevice(Protocol):
-    """What a responder reads of its device; see `TrainingDevice`."""
+    """What a `MaskedSumResponder` reads of its device; see `TrainingDevice`."""
 
     config: Config
     start: Step
@@ -56,7 +56,8 @@ class MaskedSumResponder:
     """Answers the `SumRequest`s of a device's edges.
 
     Attributes:
-        signer: signs the device's keys, and verifies those of others; None: no key is signed.
+        signer: signs the device's keys, and verifies the other devices' keys; None: no key is
+            signed.
     """
 
     def __init__(self, device: SummedDevice) -> None:
@@ -69,7 +70,7 @@ class MaskedSumResponder:
         """Return a new key, or the masked values; an empty reply if the device takes no part.
 
         Raises:
-            PayloadError: if the request is malformed, or a key is not that of its device.
+            PayloadError: if the request is malformed, or a key does not belong to its device.
         """
         device = self._device
         if request.topic not in SUM_TOPICS or not device.config.is_masked:

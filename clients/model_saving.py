@@ -57,7 +57,10 @@ class DeviceModelSaver:
         self._adaptation.add_device(device, trainer, self._folders[name])
 
     def add_late_device(self, name: str) -> None:
-        """Leave a device that no edge has admitted before the end to `fetch_missed_models`."""
+        """Note a device that no edge has admitted before the end of the run.
+
+        If devices keep the model, `fetch_missed_models` later concludes this device's run.
+        """
         if self._keeps_model:
             self._unconcluded[name] = decide_late_outcome(self._config, self._state_folder, name)
 
@@ -86,10 +89,15 @@ class DeviceModelSaver:
     def fetch_missed_models(self) -> None:
         """Ask the edges for the models that devices lack; see `ModelKeeper.conclude_run`."""
         # In parallel, because an edge offers the model only for a short time.
-        run_parallel([partial(self._conclude_run, *item) for item in self._unconcluded.items()])
+        run_parallel(
+            [
+                partial(self._conclude_run, name, outcome)
+                for name, outcome in self._unconcluded.items()
+            ]
+        )
 
     def _conclude_run(self, name: str, outcome: Outcome, is_saved: bool = False) -> None:
-        """Give a device the run's model; only then is its run finished."""
+        """Give a device the run's model, and only then mark the device's run as finished."""
         folder = self._folders[name]
         device = self._devices.get(name)
 

@@ -33,7 +33,7 @@ def wait_for_next_run(config: Config, names: Sequence[str], state: Path) -> None
 
     Args:
         config: the configuration, with `repeat`.
-        names: the devices of this process; at each edge, one of them waits on behalf of all.
+        names: the devices of this process; at each edge, one device waits on behalf of all.
         state: the folder of the devices' checkpoints.
 
     Raises:
@@ -117,7 +117,7 @@ class _WaitingDevices:
         return [*takewhile(lambda name: name != edge, self._first_links)]
 
     def _count_rows_for_edge(self, edge: str) -> int:
-        """Return the devices' new rows; 0 if they wait at an earlier edge, which counts them."""
+        """Return the devices' new rows; 0 if an earlier edge counts these rows already."""
         earlier = map(self._waiters.get, self._list_earlier_edges(edge))
         if any(waiter and waiter.is_waiting for waiter in earlier):
             return 0

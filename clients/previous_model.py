@@ -36,8 +36,9 @@ def load_previous_model(
         config: the configuration.
         trainer: receives the model.
         name: the device's name.
-        state: its state folder.
-        query_descent: asks which models the run builds on; only called if the device keeps several.
+        state: the device's state folder.
+        query_descent: asks which models the run builds on; only called if the device keeps several
+            models.
     """
     if config.repeat is None:
         # Stored runs, which share the buffers, began with new personal parameters.

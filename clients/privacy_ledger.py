@@ -40,8 +40,9 @@ class PrivacyLedger:
 
     Gradients are counted in whole rounds, and before they are sent, so a crash refunds nothing.
     There is a record for each secret that the device has drawn its noise from: a device that
-    continues from its checkpoint repeats the same ballots, and one without it releases new ones.
-    Statistics and metrics have records of their own, which count as a whole from the start.
+    continues from its checkpoint repeats the same ballots, and a device without a checkpoint
+    releases new ballots. Statistics and metrics have records of their own, which count as a whole
+    from the start.
 
     Args:
         config: the resolved configuration, with noise.
@@ -134,8 +135,8 @@ class PrivacyLedger:
     def check_run_fits(self) -> None:
         """Check that the rest of the run stays within `privacy.total_epsilon`.
 
-        Whether the last run goes on is not known yet. If it may, its steps are not counted twice;
-        should a new run begin instead, `reserve` still keeps the limit.
+        Whether the last run goes on is not known yet. If the last run may go on, its steps are not
+        counted twice; should a new run begin instead, `reserve` still keeps the limit.
 
         Raises:
             ConfigError: if the run would exceed the limit.
@@ -196,7 +197,11 @@ class PrivacyLedger:
             self._write_records(self._records, last)
 
     def _write_records(self, records: PrivacyRecords, last_run: Mapping[str, Any]) -> None:
-        """Write the file; what it says of the other's last run, trial or deployment, stays."""
+        """Write the ledger's file with the records and the description of the last run.
+
+        The file describes the last trial with `--hosts` apart from the last run of the deployment.
+        Only the description of the present kind of run is replaced.
+        """
         stored = self._stored_details
         if self._is_trial:
             details = stored | {TRIAL_KEY: last_run}

@@ -2,7 +2,8 @@
 
 A checkpoint holds the device's state at a round's start. The edge's decisions bring the weights up
 to date, but not the momentum, which depends on each gradient. So a device that has lost its state
-computes its earlier ballots again, from the same minibatches. One that was only slow skips them.
+computes its earlier ballots again, from the same minibatches. A device that was only slow skips
+these ballots.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ class DeviceRecovery:
         last_step: see the attribute.
 
     Attributes:
-        last_step: the round's last step. With `round_time`, only the next base tells it.
+        last_step: the round's last step. With `round_time`, only the next base tells which step was
+            the last.
         has_gone_back: whether the device has returned to the round's start. If the edge then moves
             on before the device's last vote, the cause is a restart, not a late vote.
     """

@@ -27,7 +27,7 @@ class MaskingKeys:
     """A device's key pair for one round of secure aggregation, and its peers' public keys.
 
     The edge forwards the public keys. With certificates the keys are signed, so that the edge
-    cannot substitute its own and read the ballots.
+    cannot substitute its own keys and read the ballots.
 
     Args:
         name: the device's name.
@@ -40,7 +40,7 @@ class MaskingKeys:
 
     Attributes:
         edge: the edge's name.
-        cluster: as the argument.
+        cluster: the names of the devices that may vote at the edge.
         round: the round.
         signed_key: the device's public key.
         position: the device's position in the cluster.
@@ -86,7 +86,10 @@ class MaskingKeys:
         return b64encode(self.signed_key.SerializeToString()).decode()
 
     def set_encoded_peer_keys(self, voters: bytes, keys: Sequence[str]) -> None:
-        """Like `set_peer_keys`, for results of `encode_signed_key`."""
+        """Store the voters' public keys, given as texts from `encode_signed_key`.
+
+        See `set_peer_keys` for the order of the keys and for the errors.
+        """
         try:
             parsed = [pb.SignedKey.FromString(b64decode(key)) for key in keys]
         except (ValueError, DecodeError):

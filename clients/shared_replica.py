@@ -22,7 +22,10 @@ from hierfl.protocol.messages import Base
 
 @dataclass(frozen=True)
 class _DecisionUpdate:
-    """Weights before and after a decision; `cause` has the decision, its step and its rate."""
+    """The weights before and after a decision.
+
+    `cause` has the decision, the decision's step and the learning rate.
+    """
 
     cause: tuple[object, ...]
     before: np.ndarray
@@ -31,7 +34,7 @@ class _DecisionUpdate:
 
 @dataclass(frozen=True)
 class _BaseUpdate:
-    """A round's starting model; `cause` has the last one's hash and the message's payloads."""
+    """A round's starting model; `cause` has the last base's hash and the message's payloads."""
 
     cause: tuple[object, ...]
     weights: np.ndarray

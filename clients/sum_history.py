@@ -37,7 +37,10 @@ class MaskedSumHistory:
 
     @classmethod
     def open(cls, notes: Path | None, label: str) -> MaskedSumHistory:
-        """Return the record with a label beside a device's notes; "": in these notes themselves."""
+        """Return the record in the file NOTES.LABEL, or in the file `notes` if the label is "".
+
+        If `notes` is None, the record is kept only in memory.
+        """
         return cls(notes and (notes.with_name(f"{notes.name}.{label}") if label else notes))
 
     def find_revealed_votes(

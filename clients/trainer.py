@@ -1,7 +1,7 @@
-"""All that a device knows of its model and its data.
+"""The interfaces through which a device uses its model and its data.
 
-`DeviceTrainer` (PyTorch) and `BoardTrainer` are `Trainer`s. The first is also a `GradientTrainer`,
-whereas a board keeps its gradients and sends finished ballots.
+`DeviceTrainer` (PyTorch) and `BoardTrainer` are `Trainer`s. `DeviceTrainer` is also a
+`GradientTrainer`, whereas a board keeps its gradients and sends finished ballots.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Trainer(Protocol):
         """Evaluate the model on the held-out samples; None: there are none."""
 
     def evaluate_former(self, metric: str) -> EvaluationSums | None:
-        """Like `evaluate`, with the samples scaled as in the previous run."""
+        """Evaluate the model on the held-out samples, scaled as in the previous run."""
 
     def export_state(self) -> bytes:
         """Return the trainer's state for a checkpoint; b"" if it has none."""
@@ -85,7 +85,7 @@ class GradientModel(Model, Protocol):
         """Copy `weights` to `parameters`."""
 
     def use(self, weights: Vector) -> None:
-        """Make another array `weights`, without copying it."""
+        """Use another array as `weights`, without copying that array."""
 
     def copy_weights(self) -> Vector:
         """Return a copy of `weights` for `use`."""
@@ -94,7 +94,7 @@ class GradientModel(Model, Protocol):
         """Return a copy of the personal parameters, float32[p]."""
 
     def personal_gradient(self) -> Vector:
-        """Return a copy of their gradient, float32[p]."""
+        """Return a copy of the personal parameters' gradient, float32[p]."""
 
     def set_personal(self, flat: Vector) -> None:
         """Set the personal parameters from float32[p]."""

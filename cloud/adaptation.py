@@ -18,10 +18,11 @@ from hierfl.rounds.adaptation import AdaptationPoller
 from hierfl.units import format_count
 
 POLL_INTERVAL_RANGE_S = (0.05, 2.0)
-"""Within this range, the cloud pauses for a twentieth of the time that it has waited so far."""
+"""The shortest and the longest pause in seconds between two requests for the devices' status.
+Within this range, the cloud pauses for a twentieth of the time that it has waited so far."""
 
 MAX_EARLY_PAUSE_S = 10.0
-"""While the end is far, the pauses on real links grow up to this."""
+"""The longest pause in seconds on real links, while the end of the adaptation is far away."""
 
 PROGRESS_INTERVAL_S = 5.0
 STRAGGLER_FACTOR = 3.0
@@ -74,7 +75,7 @@ def adapt_on_devices(
 
 
 def _collect_sums(config: Config, grid: BaseGrid, round_: int, view: View) -> AdaptationSums:
-    """Start the devices' work, show its progress, and return the sums of those in time."""
+    """Start the adaptation, show its progress, and return the sums of the punctual devices."""
     poller = AdaptationPoller(config, grid)
     deadline = AdaptationDeadline(config.quorum.step_timeout, config.quorum.round_timeout)
     if config.runtime == "memory":  # the devices take turns here, so none of them is late
@@ -99,7 +100,10 @@ def _collect_sums(config: Config, grid: BaseGrid, round_: int, view: View) -> Ad
 
 
 def _compute_early_pause_s(status: AdaptStatus, waited_s: float) -> float:
-    """Return a quarter of the time that is probably left, but at most half of the time so far."""
+    """Return the seconds to pause while the end of the adaptation is far away.
+
+    The pause is a quarter of the time that is probably left, but at most half of the time so far.
+    """
     done = status.finished + status.progress
     left_s = waited_s * (status.working - status.progress) / done if done else math.inf
     return min(left_s / 4, waited_s / 2)

@@ -52,7 +52,7 @@ def describe_awaited_nodes(state: RunState, folder: Path, now: float) -> tuple[s
             for name, until, remark in parent.awaited.waits:
                 if remark and name in state.nodes:
                     yield f"{name}, which {remark} (see its log){_format_limit([until])}"
-        elif _goes_on_without(state, parent, [*(one.name for one in gone), *lines_below]):
+        elif _goes_on_without(state, parent, [*(child.name for child in gone), *lines_below]):
             return
         elif parent.min_children:
             gone = []

@@ -25,7 +25,7 @@ from hierfl.tls.policy import is_loopback_address
 T = TypeVar("T")
 
 MIN_MEASURED_ROUNDS = 3
-"""With fewer rounds, the warm-up or one disturbance would decide."""
+"""The fewest rounds for advice; with fewer, the warm-up or one disturbance would decide."""
 
 MIN_TIME_RATIO = 1.5
 """A device counts as slow if its gradients take this multiple of the faster devices' time."""
@@ -164,7 +164,7 @@ def _count_steps(config: Config) -> dict[str, int]:
 
 
 def _sum_paths(config: Config, own_s: Mapping[str, float]) -> dict[str, float]:
-    """Return, for each node, its own seconds plus those of the edge and the regions above it."""
+    """Return, for each node, its own seconds plus the seconds of its edge and regions."""
     total_s = {CLOUD: 0.0}
     for parent, children in config.tree.children.items():  # parents before their children
         total_s |= {child: total_s[parent] + own_s[child] for child in children}

@@ -16,7 +16,8 @@ from hierfl.quoting import escape_surrogates
 class EventLogWriter(View):
     """Appends a line to RUN/events.jsonl for what happens to a node during the training.
 
-    Times are those of metrics.jsonl: seconds since the first step, including earlier processes.
+    Times are counted as in metrics.jsonl: seconds since the first step, including earlier
+    processes.
 
     Args:
         state: the state of the run.

@@ -18,10 +18,14 @@ from hierfl.runs.results import read_metrics
 from hierfl.tls.policy import is_loopback_address
 
 MIN_RUN_S = 3.0
-"""A shorter run is not worth advice."""
+"""The least duration of a run, in seconds, that is worth advice on threads."""
 
 MAX_USED_SHARE = 0.75
-"""One thread takes all of a single core, and at most half of several; this lies between."""
+"""A busy device that uses less than this share of its cores has idle cores.
+
+One thread takes all of a single core, and at most half of several cores. This share lies between
+the two cases.
+"""
 
 
 def describe_idle_cores(

@@ -327,7 +327,7 @@ def prepare_initial_state(
         observers: receives reports on which nodes the cloud waits for.
         options: the options of the cloud's link.
         attendance: decides which children the cloud waits for.
-        check_children: called when they have enrolled; it may refuse the run.
+        check_children: called when the children have enrolled; this function may refuse the run.
 
     Returns:
         The state; the enrolment service for edges that connect later, or None; and the attendance
@@ -380,7 +380,9 @@ def prepare_initial_state(
             except NodeSkipsRun as error:  # all nodes skip the run, so there is no run
                 raise RunFailed(error.message, error.hint) from None
             check_children(enrolment.listener.roster)
-            if config.is_masked and not any(one.examples for one in facts_by_edge.values()):
+            if config.is_masked and not any(
+                edge_facts.examples for edge_facts in facts_by_edge.values()
+            ):
                 raise RunFailed(
                     "no edge has three devices of its own, which a secure sum of their data "
                     "statistics needs",

@@ -53,7 +53,8 @@ class RoundMetrics:
     Attributes:
         round: the number of the round, from 1.
         steps: the steps of a cluster in all rounds so far; with `round_time`, the clusters' mean.
-        wall_s: seconds since the first step, including those of earlier processes.
+        wall_s: seconds since the first step, including the training time of the cloud's earlier
+            processes.
         figures: the metrics of the model after the round.
         worst: the worst device's metric, if devices have evaluated the model.
         train_loss: the mean loss over the minibatches of the round's ballots; None with
@@ -120,7 +121,7 @@ class Summary:
         model: the name of the model.
         parameters: the number of parameters, d.
         devices: the number of devices that have taken part in at least one round.
-        edges: the number of such edges.
+        edges: the number of edges that have taken part in at least one round.
         rounds: the number of rounds.
         steps: the number of steps of a cluster.
         figures: the metrics of the last model.
@@ -149,20 +150,20 @@ class Summary:
         messages_down: with a Flower app, the number of messages that its ServerApp sent.
         simulated: True if all times are computed from `speeds` and `links`; None if measured.
         evaluated_on: the numbers of `devices` (0: the cloud) and `samples` that the metrics cover.
-        split: the number of these samples by the kind of group in which they were held out.
+        split: the number of evaluated samples by the kind of group in which they were held out.
         missed_rounds: by node, the number of rounds from which it was absent; None if all nodes
             have taken part in all rounds. See `hierfl.runs.participation`.
-        absences: the same as a sentence.
+        absences: `missed_rounds` as a sentence.
         adaptation: with `adapt`, the fields of an `AdaptationRecord`.
         no_metric: with `privacy`, if the last model has no metric: how to get one.
         node_costs: the energy of a simulated run with `watts` or `radio_watts`, as in a line.
         network_bytes: the IP bytes, with all headers, handshakes and heartbeats; None if Flower's
             own messages carry the run.
-        network_estimated: True if these are estimated from the payload; None if counted.
+        network_estimated: True if the IP bytes are estimated from the payload; None if counted.
         connected_devices: the number of devices that share `network_bytes`, if some of them have
             taken part in no round; else None.
-        conversions: what hierfl has put between the user's loader, model and loss, and its
-            warnings about these, as lines. Only programs for earlier releases need the latter.
+        conversions: what hierfl has put between the user's loader, model and loss, and its warnings
+            about these, as lines. Only programs for earlier releases need the warnings here.
         idle_cores: the advice to set `threads`, if the run has mostly waited for single cores.
         optimizer_votes: if a Flower app's optimizers have voted, sums over its nodes: the train
             messages with votes (`node_rounds`), the `steps`, their payload (`bytes_up`,

@@ -22,7 +22,7 @@ from hierfl.units import join_names
 
 
 class ModelChecks:
-    """Checks the cloud's model, and collects the devices' warnings about theirs."""
+    """Checks the cloud's model, and collects the devices' warnings about their models."""
 
     def __init__(self, initial: CloudInitialState, view: View, warnings: ResultWarnings) -> None:
         self._view = view

@@ -43,7 +43,9 @@ def outline_data(facts: Facts) -> ModelOutline:
 def outline_network(model: FlatModel) -> ModelOutline:
     """Return the parts of an outline that the network decides."""
     shapes = {name: tensor.shape for name, tensor in get_tensor_state(model.module).items()}
-    frozen = {name for name, one in model.module.named_parameters() if not one.requires_grad}
+    frozen = {
+        name for name, parameter in model.module.named_parameters() if not parameter.requires_grad
+    }
     return {
         **_outline_tensors(shapes),
         "trained parameters": list(model.layout.names),

@@ -12,11 +12,12 @@ from hierfl.runs.strict_json import get_network_bytes
 
 
 class NetworkAccount:
-    """Adds what the links count to what earlier processes have recorded.
+    """Adds the IP bytes that the links count to the bytes that earlier processes have recorded.
 
     Args:
         config: the configuration.
-        meter: that of the cloud's link; None: the nodes share a process, so all is estimated.
+        meter: counts the bytes of the cloud's link; None: the nodes share a process, so all bytes
+            are estimated.
     """
 
     def __init__(self, config: Config, meter: NetworkMeter | None) -> None:

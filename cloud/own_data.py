@@ -78,7 +78,10 @@ def _must_cloud_evaluate(config: Config) -> bool:
 
 
 def _is_run_of_earlier_release(out: Path) -> bool:
-    """Return whether a run has rounds of such a release; its test samples must not change."""
+    """Return whether a release up to `_LAST_SHARING_RELEASE` has trained rounds of a run.
+
+    The test samples of such a run must not change when the run is resumed.
+    """
     if not has_trained_checkpoint(out):
         return False
     numbers = str(read_stored_config(out).get("release", "0.1")).split(".")[:2]

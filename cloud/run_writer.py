@@ -72,7 +72,7 @@ class RunWriter:
         view: receives each round and the end of the run.
         clock: returns the run's time in seconds.
         read_energy: returns the energy of a simulated run; None: the nodes report their power.
-        network: counts the IP bytes; None: they are unknown.
+        network: counts the IP bytes; None: the IP bytes are unknown.
         warnings: the warnings about the result; None: a new list, which `view` shows.
         recent_work: the nodes' measured times, for the advice on batch sizes; None: there are none.
 
@@ -223,7 +223,11 @@ class RunWriter:
         self._model_checks.check_evaluated_model(evaluation.round)
 
     def _write_baselines(self, record: BaselineRecord, name: str = RunFiles.BASELINE) -> None:
-        """Write a record; the run goes on without it, and readers ignore an older one."""
+        """Write the metrics of the trivial baselines to a file of the run folder.
+
+        A failure is only logged: the run goes on without the file, and readers ignore the record of
+        an older round.
+        """
         text = record.model_dump_json(exclude_none=True)
         try:
             replace_file(
@@ -285,8 +289,8 @@ class RunWriter:
     ) -> None:
         """Write the last model, which is in `state`, the report, and the `Summary`.
 
-        `adapt` gets the number of devices, and returns `Summary.adaptation`. It is called once the
-        model is safe, and its time does not count as training. For `evaluation_wait_s`, see
+        `adapt` gets the number of devices, and returns `Summary.adaptation`. `adapt` is called once
+        the model is saved, and its time does not count as training. For `evaluation_wait_s`, see
         `describe_idle_cores`.
         """
         wall = self._clock() - self._started_at

@@ -56,7 +56,8 @@ class ModelSelection:
         warn: receives the warning that the former model is replaced without a comparison.
 
     Attributes:
-        former_metrics_file: as above.
+        former_metrics_file: the file for the previous run's metrics; None if this run need not beat
+            that run.
         best: the round of the best model so far, and its value of the metric; None: no evaluation.
         best_coverage: the devices and samples on which that value was measured; None: unknown.
         stop_reason: the reason for stopping early; "" while the run should continue.

@@ -189,7 +189,7 @@ class CloudTraining:
             self._checkpoints.keep_last()
 
     def _restore_evaluations(self) -> None:
-        """Read the evaluations of the previous process, and repeat those that are missing."""
+        """Read the evaluations of the previous process, and repeat the missing evaluations."""
         for line in self._run_writer.resume_metrics(self._state.round - 1):
             self._update_best_model(
                 line["round"], get_line_metrics(line), Coverage.from_record(line)
@@ -259,7 +259,9 @@ class CloudTraining:
         keeps_best = self._config.evaluate.keep_best
         is_best = selection.add_evaluation(round_, metrics, coverage) and keeps_best
         # The model after a round is the base of the next one.
-        self._rounds.compared_rounds = [one + 1 for one in selection.list_compared_rounds()]
+        self._rounds.compared_rounds = [
+            compared + 1 for compared in selection.list_compared_rounds()
+        ]
         if is_best:
             self._rounds.best = round_ + 1
         return is_best
@@ -271,7 +273,7 @@ class CloudTraining:
 
 
 def _show_warning(view: View, line: str) -> None:
-    """Show a warning about the set-up or the speed; see `ResultWarnings` for the others."""
+    """Show a warning about the set-up or the speed; see `ResultWarnings` for other warnings."""
     view.handle(Waiting(f"warning: {line}"))
 
 

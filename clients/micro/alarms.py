@@ -1,6 +1,6 @@
 """Fits the anomaly score and the threshold of a board, which keeps its rows to itself.
 
-The formulas are those of `hierfl.learning.inference.anomaly_scorer` and `alarm_calibration`.
+The formulas are the same as in `hierfl.learning.inference.anomaly_scorer` and `alarm_calibration`.
 """
 
 from __future__ import annotations
@@ -80,7 +80,11 @@ def _fit_scorer(request: BoardRequest, data: BoardData) -> Float64:
 def _fetch_scores(
     request: BoardRequest, scorer: Float64, is_held_out: bool, samples: int, share: float
 ) -> Float64:
-    """Return the scores of a side's samples, of which those far below the threshold are 0."""
+    """Return the anomaly scores of a board's training samples or of its held-out samples.
+
+    The board sends only its highest scores. The other scores, which are far below the threshold,
+    are returned as 0.
+    """
     most = min((MAX_HIGHEST_SCORES - 3) / share, (MAX_HIGHEST_SCORES - 3) ** 2)
     step = math.ceil(samples / most)
     scored = math.ceil(samples / step)

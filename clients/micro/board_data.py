@@ -1,4 +1,4 @@
-"""Asks a board about its rows, and converts its sums to the summaries of other devices."""
+"""Asks a board about its rows, and converts the board's sums to a device's data summary."""
 
 from __future__ import annotations
 
@@ -75,7 +75,10 @@ class BoardData:
 
 @dataclass(frozen=True)
 class _SampleSummary:
-    """A board's replies; `moments` are those of the features and then the targets."""
+    """What a board has replied about its samples.
+
+    `moments` has the moments of the features, and then the moments of the targets.
+    """
 
     training: int
     held_out: int
@@ -94,8 +97,8 @@ def summarize_board_data(
 
     Args:
         config: the configuration.
-        request: the way to the board.
-        revision: that of the board's messages.
+        request: sends a request to the board, and returns the reply.
+        revision: the revision of the board's messages.
         tag: 32 bits that stand for the run; a board reads its rows only once for each tag.
 
     Raises:
@@ -212,7 +215,9 @@ def _summarize_in_blocks(
     split = choose_blocks(config, rows, gap)
     if len(split.ranges) > MAX_RANGES:
         raise DataError("it has too many rows", "Give the board fewer files, or a larger log.")
-    counts = request(MessageKind.SPLIT, b"".join(struct.pack("<IIB", *one) for one in split.ranges))
+    counts = request(
+        MessageKind.SPLIT, b"".join(struct.pack("<IIB", *row_range) for row_range in split.ranges)
+    )
     if len(counts) != _COUNTS.size + 4 * len(labels):
         raise PayloadError("counts of the wrong length")
     training, held_out, *by_class = struct.unpack(f"<{2 + len(labels)}I", counts)
@@ -229,7 +234,9 @@ def _summarize_in_blocks(
             "its held-out rows resemble its training rows, so the score may be optimistic: test "
             "later rows with `hierfl evaluate`"
         )
-    if unlearnt := [repr(one) for one, count in zip(labels, by_class, strict=True) if not count]:
+    if unlearnt := [
+        repr(label) for label, count in zip(labels, by_class, strict=True) if not count
+    ]:
         warnings.append(f"it has no training samples of {join_names(unlearnt)}")
     return _SampleSummary(
         training, held_out, moments, labels, reply, (*by_class,), split.kind, (*warnings,)
@@ -237,9 +244,10 @@ def _summarize_in_blocks(
 
 
 def _compute_row_moments(statistics: FeatureMoments, features: int) -> FeatureMoments:
-    """Return the moments of the windows' columns, given those of their means and deviations.
+    """Return the moments of the rows' columns, given the moments of the windows' statistics.
 
-    The variance is that of the means plus the mean variance; the targets' moments stay.
+    A column's variance is the variance of the windows' means plus the mean of the windows'
+    variances. The targets' moments stay unchanged.
     """
     end = WINDOW_STATISTICS * features
     means = statistics.at(range(0, end, WINDOW_STATISTICS))
@@ -277,8 +285,10 @@ def _make_facts(
         target_shape={0: None, 1: ()}.get(targets, (targets,)),
         inputs=None if config.data.standardize == "none" else inputs,
         targets=target_moments if config.task == "regression" else None,
-        counts=tuple(counts[normalize_class_name(one)] for one in labels if config.loss.balance),
-        local_counts={one: counts[normalize_class_name(one)] for one in labels},
+        counts=tuple(
+            counts[normalize_class_name(label)] for label in labels if config.loss.balance
+        ),
+        local_counts={label: counts[normalize_class_name(label)] for label in labels},
     )
 
 

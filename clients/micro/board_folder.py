@@ -115,7 +115,7 @@ class BoardOptions:
         token: the secret of `hierfl run`; "": there is none.
         is_local: whether the board is a process on this machine, which reads plain files in place.
         log_rows: the number of recorded rows that the board keeps.
-        language: that of its client.
+        language: the programming language of the board's client.
         period_s: the seconds from one reading to the next; None if they are unknown.
     """
 

@@ -202,7 +202,9 @@ def _define_row_macros(
     config: Config, settings: Mapping[str, Any], features: Sequence[str], labels: Sequence[str]
 ) -> str:
     columns = _list_columns(config, features)
-    label_bytes = max((max(MIN_LABEL_BYTES, len(one.encode()) + 1) for one in labels), default=1)
+    label_bytes = max(
+        (max(MIN_LABEL_BYTES, len(label.encode()) + 1) for label in labels), default=1
+    )
     period_us = round(1e6 * (settings["period_s"] or 0))
     layout = _define_macros(COLUMNS=columns, LOG_ROWS=settings["log_rows"], LABEL_BYTES=label_bytes)
     return layout + _define_macros(
@@ -217,7 +219,7 @@ def _define_row_macros(
 
 
 def _add_unknown_names(names: Sequence[str], count: int) -> list[str]:
-    """Return at least `count` names; the added ones stand for those that only others know."""
+    """Return at least `count` names; added names stand for names that only other devices know."""
     return [*names, *(f"{i:0{UNKNOWN_NAME_BYTES}}" for i in range(len(names), count))]
 
 

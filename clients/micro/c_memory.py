@@ -21,7 +21,7 @@ ZERO_SIGN_BYTES = 512
 
 @dataclass(frozen=True)
 class LibrarySizes:
-    """Upper bounds in bytes.
+    """Upper bounds, in bytes, on the C library's buffer and files.
 
     Attributes:
         buffer: the stored model and a whole run beside it, without `HIERFL_STRUCTURE_BYTES`.
@@ -41,7 +41,7 @@ class LibrarySizes:
 def compute_library_sizes(
     config: Config, features: Sequence[str], labels: Sequence[str]
 ) -> LibrarySizes:
-    """Return the sizes that suffice for as many features and classes, with names as long."""
+    """Return sizes that suffice for the given number and name lengths of features and classes."""
     csv = config.data.dataset.csv
     assert csv is not None
     targets = 0 if config.task == "reconstruction" else len(list_target_columns(csv))

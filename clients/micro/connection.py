@@ -47,7 +47,7 @@ class BoardLost(BaseException):
     """A board has disconnected or violated the protocol; the message has the details.
 
     This is no `Exception`, because the link would report that to the edge as the device's failure.
-    Instead it ends the device, like the death of its process, and the board can return.
+    Instead, `BoardLost` ends the device, like the death of its process, and the board can return.
     """
 
 
@@ -60,7 +60,7 @@ class BoardConnection(ABC):
 
     Attributes:
         ended: set when the connection cannot be used any more.
-        revision: that of the board's messages, once its greeting is known.
+        revision: the revision of the board's messages, once the board's greeting is known.
         silence_limit_s: the seconds within which a board that works on a request says so.
     """
 
@@ -217,7 +217,7 @@ class SerialPort:
             raise OSError(*error.args) from None
 
     def write(self, data: bytes, seconds: float) -> int:
-        """Return how many of some bytes the port has taken within so many seconds."""
+        """Write bytes to the port; return how many bytes it has taken within the time limit."""
         with self._watch_for_failure():
             is_ready = self._wait_for(selectors.EVENT_WRITE, seconds)
             return os.write(self._descriptor, data) if is_ready else 0
@@ -230,7 +230,7 @@ class SerialPort:
             return bool(selector.select(seconds))
 
     def read_line(self, seconds: float) -> bytes | None:
-        """Return the next line; None if what has arrived within so many seconds is no whole one."""
+        """Return the next line; None if no whole line has arrived within the time limit."""
         with self._watch_for_failure():
             if b"\n" not in self._unread and self._wait_for(selectors.EVENT_READ, seconds):
                 if not (part := os.read(self._descriptor, 4096)):

@@ -68,7 +68,7 @@ class BoardDevice(TrainingDevice):
     Args:
         name: the board's name.
         config: the federation's resolved configuration.
-        trainer: the way to the board.
+        trainer: lets the board compute, and keeps a copy of the board's weights.
         store: stores a checkpoint at the start of each round.
 
     Attributes:

@@ -22,7 +22,7 @@ def parse_evaluation(config: Config, facts: Facts, data: BoardData, reply: bytes
         config: the configuration.
         facts: the summary of all nodes' data.
         data: the summary of the board's rows.
-        reply: its reply to `EVALUATE`.
+        reply: the board's reply to `EVALUATE`.
 
     Raises:
         PayloadError: if the reply is malformed.

@@ -71,14 +71,15 @@ FINISH_TIMEOUT_S = 8.0
 """Seconds for which a gateway that is stopped still lets boards store the run's model."""
 
 MAX_PAUSE_S = 3600
-"""A board asks again after so many seconds, since a changed topology can begin a run early."""
+"""The longest sleep of a board in seconds, since a changed topology can begin a run early."""
 
 WAKING_S = 30.0
 CLOCK_DRIFT = 0.05
-"""A board returns earlier by so many seconds, for Wi-Fi and TLS, and by this share of its pause."""
+"""A board wakes `WAKING_S` seconds before the next run, for Wi-Fi and TLS, and earlier still by the
+share `CLOCK_DRIFT` of the time until that run."""
 
 SCHEDULE_POLL_S = 5.0
-"""Seconds between two questions when the next run begins, while the edge does not know."""
+"""Seconds between two requests for the next run's start time, while the edge does not know it."""
 
 
 def compute_pause_s(seconds_left: float) -> int:
@@ -134,7 +135,7 @@ class BoardSession:
             has_returned: returns whether the board is connected, perhaps anew.
 
         Returns:
-            False if the connection has ended. That of a sleeping board counts until it is due.
+            False if the connection has ended. A sleeping board counts as connected until it is due.
         """
 
         def count_new_rows() -> int:

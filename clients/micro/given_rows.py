@@ -85,8 +85,10 @@ def _is_plain(config: Config, file: Path) -> bool:
         if names is None:
             return False
         targets = match_column_names(csv.target or (), names)
-        features = csv.features or [one for i, one in enumerate(names) if one and i not in targets]
-        required = [one for one in features if one not in (csv.optional or ())]
+        features = csv.features or [
+            name for i, name in enumerate(names) if name and i not in targets
+        ]
+        required = [feature for feature in features if feature not in (csv.optional or ())]
         unseen = {*match_column_names(required, names)}
         has_rows = False
         for cells in rows:

@@ -1,7 +1,9 @@
 """Chooses the blocks of a board's rows that are held out.
 
-They are those of `hierfl.learning.splitting.groups`, where each period has a block in its middle.
-A row's side depends only on its number, which it keeps when the board's log loses older rows.
+Neighbouring rows resemble each other, so single held-out rows would give an optimistic score. The
+rows are therefore divided into periods, and a block in the middle of each period is held out, as in
+`hierfl.learning.splitting.groups`. A row's side (training or held out) depends only on the row's
+number, which the row keeps when the board's log loses older rows.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ MAX_RANGES = 128
 FIRST_PERIOD_ROWS = 192
 
 WINDOWS_PER_PERIOD = 20
-"""The length of the first period, in windows; two of them are lost beside its block."""
+"""The length of the first period, in windows; two windows are lost beside the period's block."""
 
 BLOCKS_PER_LENGTH_WITH_WINDOWS = 4
 """Periods double only after so many blocks, since long blocks would miss or swallow a class."""
@@ -33,7 +35,8 @@ MAX_GAP_SHARE = 0.15
 
 SIMILAR_CORRELATION = 0.5
 UNRELATED_CORRELATION = 0.3
-"""Consecutive rows resemble each other above the first; the gap reaches down to the second."""
+"""Consecutive rows resemble each other if their correlation is above `SIMILAR_CORRELATION`. The gap
+beside a block reaches to the distance at which the correlation falls to `UNRELATED_CORRELATION`."""
 
 
 class RowRange(NamedTuple):
@@ -49,10 +52,10 @@ class RowNumbers:
     """Which rows a board has.
 
     Attributes:
-        table_rows: the number of rows in its files, which lose none.
-        log_first: the number of rows that its log has lost.
-        log_end: the number of rows that it has ever recorded.
-        log_capacity: the number of rows that its log can hold.
+        table_rows: the number of rows in the board's files, which lose no rows.
+        log_first: the number of rows that the board's log has lost.
+        log_end: the number of rows that the board has ever recorded.
+        log_capacity: the number of rows that the board's log can hold.
     """
 
     table_rows: int
@@ -79,7 +82,8 @@ class BlockSplit:
 def estimate_gap(squares: Float64, changes: Float64) -> int:
     """Return the distance in samples beyond which two thirds of the inputs are unrelated.
 
-    The correlation at distance k is taken to be r^k, where r is that of consecutive samples.
+    The correlation at distance k is taken to be r^k, where r is the correlation of consecutive
+    samples.
 
     Args:
         squares: each input's sum of squared deviations from its mean, [f].
@@ -116,7 +120,7 @@ def choose_blocks(config: Config, rows: RowNumbers, gap: int) -> BlockSplit:
         *_list_ranges(table, 0, gap, window),
         *_list_ranges(log, FIRST_LOG_NUMBER, gap, window),
     ]
-    widest_gap = max(one.max_gap for one in (*table, *log))
+    widest_gap = max(span.max_gap for span in (*table, *log))
     kind: GroupKind = "latest" if is_short and not log else "blocks"
     return BlockSplit(tuple(ranges), kind, gap > max(widest_gap, window - 1))
 
@@ -136,7 +140,7 @@ class _Period(NamedTuple):
 def _list_periods(
     first: int, end: int, share: float, period: int, longest: float, repeats: int
 ) -> Iterator[_Period]:
-    """Yield the periods with the rows from `first` to `end`; they double up to `longest`."""
+    """Yield the periods with the rows from `first` to `end`; lengths double up to `longest`."""
     start = 0
     while start < end:
         if 2 * period > longest:

@@ -57,10 +57,11 @@ class BoardHello(BaseModel):
 
     Attributes:
         name: the board's name in the topology.
-        federation: the name of its federation.
+        federation: the name of the board's federation.
         token: the secret of `hierfl run`; "" if the board was started otherwise.
-        model: the CRC-32 of the weights of its stored model; None if it has none.
-        revision: that of the board's messages.
+        model: the CRC-32 of the weights of the board's stored model; None if the board has no
+            model.
+        revision: the revision of the board's messages.
     """
 
     name: str

@@ -46,7 +46,9 @@ def make_setup(config: Config, facts: Facts, data: BoardData | None) -> bytes:
         "columns": facts.sources,
         "labels": facts.labels,
         "positions": _locate_inputs(config, facts, data.facts.sources) if data else [],
-        "classes": [labels.index(normalize_class_name(one)) for one in data.labels] if data else [],
+        "classes": [labels.index(normalize_class_name(label)) for label in data.labels]
+        if data
+        else [],
     }
     optional = {
         "sources": sources != [*range(sizes[0])] and sources,
@@ -69,7 +71,8 @@ def make_setup(config: Config, facts: Facts, data: BoardData | None) -> bytes:
 def compute_scaling(config: Config, facts: Facts) -> tuple[Float64, Float64]:
     """Return the means and the deviations of the model's inputs, and then of real targets.
 
-    The statistics of a window are scaled so that they are those of its standardized rows.
+    The statistics of a window are scaled so that they equal the statistics of the window's
+    standardized rows.
     """
     is_regression = config.task == "regression"
     if config.data.standardize == "none":

@@ -69,13 +69,13 @@ def convert_to_plain_rows(config: Config, name: str) -> str:
 def measure_period_s(config: Config, name: str) -> float | None:
     """Return the usual seconds between a board's rows; None if no column of times tells them.
 
-    If the board's files cannot be read on this machine, those of another device count.
+    If the board's files cannot be read on this machine, another device's files are measured.
     """
     for device in dict.fromkeys((name, *config.tree.devices)):
         with suppress(DataError):
             data = _read_files(config, device)
             if isinstance(data.train, WindowSamples):
-                steps = [one.step for one in data.train.recordings if one.step]
+                steps = [recording.step for recording in data.train.recordings if recording.step]
                 return float(np.median(steps)) if steps else None
             times = data.origins.parse_times() if data.origins else None
             return None if times is None else measure_time_step(times)
@@ -99,7 +99,10 @@ def _read_files(config: Config, name: str) -> Data:
 
 
 def _find_window_series(windows: WindowSamples, stride: int) -> Iterator[np.ndarray]:
-    """Yield the rows of each run of a recording's windows that follow each other at the stride."""
+    """Yield the row numbers of each unbroken series of windows.
+
+    The windows of a series belong to one recording, and follow each other at the stride.
+    """
     ends = windows.ends.numpy()
     is_border = (np.diff(ends) != stride) | (np.diff(windows.find_recordings()) != 0)
     for run in np.split(ends, np.flatnonzero(is_border) + 1):
@@ -107,7 +110,10 @@ def _find_window_series(windows: WindowSamples, stride: int) -> Iterator[np.ndar
 
 
 def _alternate_classes(series: list[np.ndarray], classes: np.ndarray) -> list[np.ndarray]:
-    """Return the classes' recordings in turns; side by side, one held-out block could take all."""
+    """Return the recordings in an order in which the classes take turns.
+
+    If a class's recordings were side by side, one held-out block could take the whole class.
+    """
     by_class: dict[str, list[np.ndarray]] = {}
     for rows in series:
         by_class.setdefault(classes[rows[0]], []).append(rows)

@@ -64,7 +64,7 @@ class BoardTrainer:
 
     Args:
         config: the federation's resolved configuration.
-        request: the way to the board.
+        request: sends a request to the board, and returns the reply.
         facts: the summary of all nodes' data.
         data: the summary of the board's rows; None if it only receives a trained model.
         name: the board's name, which selects its batch size.
@@ -133,7 +133,7 @@ class BoardTrainer:
         checksum = self.model.checksum
         alarm = b""
         if with_alarm and self._data is not None:
-            self._send_weights()  # the board may have those of a later round than the best
+            self._send_weights()  # the board may have the weights of a later round than the best
             alarm = fit_board_alarm(self._config, self._request, self._data)
         if self._request(MessageKind.FINISH, checksum + alarm) != checksum:
             self._send_weights()
@@ -154,7 +154,7 @@ class BoardTrainer:
         return parse_evaluation(self._config, self._facts, self._data, reply)
 
     def evaluate_former(self, metric: str) -> EvaluationSums | None:
-        """Evaluate the previous run's model, which has the scaling of this run's."""
+        """Evaluate the previous run's model, which has the same scaling as this run's model."""
         return self.evaluate(metric)
 
     def export_state(self) -> bytes:

@@ -35,7 +35,7 @@ def correct_statistics(
         statistics: the names of the buffers that training has changed; this round's are added.
 
     Returns:
-        Whether they were replaced.
+        Whether the statistics were replaced.
     """
     # An optimizer subtracts, which turns the infinities of an attention mask into NaN.
     np.copyto(returned, before, where=np.isinf(before) & np.isnan(returned))

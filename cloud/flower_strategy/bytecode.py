@@ -15,7 +15,7 @@ from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.errors import ConfigError
 
 PYTHON_VERSION = f"Python {sys.version_info.major}.{sys.version_info.minor}"
-"""Follows the end of a pickle that has bytecode, where pickle ignores it."""
+"""The mark of this Python version; it follows a pickle with bytecode, where pickle ignores it."""
 
 
 def check_python_version(stored: bytes) -> bool:
@@ -30,7 +30,7 @@ def make_checked_code(*fields: Any) -> CodeType:
     """Return `CodeType(*fields)` for a pickle that names no Python version.
 
     Raises:
-        ConfigError: if the instructions are not those of this version.
+        ConfigError: if the instructions do not belong to this Python version.
     """
     if not is_native_bytecode(next(field for field in fields if isinstance(field, bytes))):
         _refuse_bytecode("another Python version")

@@ -1,4 +1,4 @@
-"""Finds what a strategy asks for in vain, because devices do not run its ClientApp."""
+"""Finds the requests of a strategy that have no effect, since devices do not run its ClientApp."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from hierfl.units import join_names
 LOSS_KEY = "train_loss"
 
 MODEL_TOLERANCE = 1e-5
-"""A strategy's own copy of the model differs from the cloud's by rounding errors."""
+"""The rounding error by which a strategy's own copy may differ from the cloud's model."""
 
 _REMEDIES_BY_REFUSED_SETTING = {
     "proximal-mu": "Give `algorithm.name` a class with FedProx's term; docs/algorithms.md has one.",
@@ -108,7 +108,9 @@ def check_requests(
             f"configure_train made messages for the nodes {addressed!r:.80}",
             "Make at most one for each of grid.get_node_ids().",
         )
-    first = next((sent for one in requests for sent in one.content.array_records.values()), model)
+    first = next(
+        (sent for request in requests for sent in request.content.array_records.values()), model
+    )
     expected = ArrayRecord({**model, **{name: first[name] for name in statistics if name in first}})
     ignored = set[str]()
     for request in requests:

@@ -112,7 +112,7 @@ class _StatePickler(_VersionedPickler):
 
 @dataclass
 class _SortedSet:
-    """Is unpickled as the set, whose own order depends on the process's hash seed."""
+    """Pickles a set with sorted members, since a set's order depends on the process's hash seed."""
 
     members: set[object] | frozenset[object]
 
@@ -127,7 +127,11 @@ def _has_random_hash(value: object) -> bool:
 
 
 class _ReproduciblePickler(_VersionedPickler):
-    """Leaves out hash orders, addresses, and folders: a notebook's is named after its process."""
+    """Makes a pickle that is the same in each process.
+
+    The pickle has no hash orders, memory addresses or folders. Folders are left out because the
+    folder of a notebook's code is named after the notebook's process.
+    """
 
     def __init__(self) -> None:
         super().__init__()

@@ -97,7 +97,7 @@ def find_unstorable_parts(strategy: Strategy, suspects: Collection[str] | None =
 
 
 def _name_objects(strategy: Strategy, names: Collection[str]) -> dict[int, str]:
-    """Return these parts' names by the object's id, with commas if they are the same object."""
+    """Return the names of a strategy's parts by object id; commas join the names of one object."""
     aliases: dict[int, list[str]] = {}
     for name, part in _list_parts(strategy).items():
         if name in names:
@@ -106,7 +106,7 @@ def _name_objects(strategy: Strategy, names: Collection[str]) -> dict[int, str]:
 
 
 def _list_parts(strategy: Strategy) -> dict[str, object]:
-    """Return a strategy, its attributes and those of the strategies that it wraps, by name."""
+    """Return a strategy, its attributes and the wrapped strategies' attributes, by name."""
     attributes = {name: vars(layer)[key] for name, layer, key in _iter_attributes(strategy)}
     return {WHOLE_STRATEGY: strategy, **attributes}
 
@@ -121,7 +121,10 @@ def _iter_attributes(strategy: Strategy) -> Iterator[tuple[str, object, str]]:
 
 
 def _check_former_pickle(stored: bytes, requested: list[str], new_strategy: Strategy) -> None:
-    """Refuse a pickle of 0.8.0 in which a part that became None has taken the place of all None."""
+    """Raise ConfigError for a pickle of release 0.8.0 that confuses a left-out part with None.
+
+    In such a pickle, a left-out part that had become None has taken the place of every None.
+    """
     repeated = [name for name in {*requested} if requested.count(name) > 1]
     if not repeated or any(code.name == "NONE" for code, *_ in pickletools.genops(stored)):
         return

@@ -11,7 +11,7 @@ from hierfl.cloud.views.base import EdgeProgress, ErrorIsolatingView, Event, Vie
 from hierfl.telemetry.progress import CostsMessage, StepDone
 
 MAX_QUEUED_EVENTS = 4096
-"""The size of the queue; events of steps may use half of it."""
+"""The size of the queue; events of steps may use half of the queue."""
 
 FLUSH_TIMEOUT_S = 5.0
 """The time limit for the remaining events at the end of the run, s."""

@@ -71,7 +71,7 @@ class EventLine:
         node: the name of the node concerned.
         text: the description of the event.
         is_fault: whether the event is a fault.
-        wall_s: the same time in seconds since the first step; None outside the training.
+        wall_s: the time of the event in seconds since the first step; None outside the training.
     """
 
     at: float
@@ -102,7 +102,7 @@ class NodeViewState:
         last_step: the last step that the node has reported.
         payload: the bytes between an edge and its devices so far, over the edge's restarts.
         current_edge: the edge at which a device last took part; None: its own.
-        away: a device's state while it takes part at that edge.
+        away: a device's state while the device takes part at `current_edge`.
         awaited: whom the node waits for; None if it does not say, as up to 0.3.0.
         awaited_replies: in a Flower app, the children that have long owed the node an answer.
     """
@@ -304,8 +304,8 @@ class RunState(View):
     @property
     def regions(self) -> list[NodeViewState]:
         """The regions, parents first, except optional (`later`) regions not seen so far."""
-        inner = (one.node for one in self.config.tree.inner)
-        return [self.nodes[one.name] for one in inner if one.edges and self._is_shown(one.name)]
+        inner = (inner_node.node for inner_node in self.config.tree.inner)
+        return [self.nodes[node.name] for node in inner if node.edges and self._is_shown(node.name)]
 
     def _is_shown(self, name: str) -> bool:
         node = self.nodes[name]
@@ -320,7 +320,7 @@ class RunState(View):
             case DevicesAttached(missing=missing):
                 self._update_children(node, {*missing})
             case DeviceStates(states):
-                self._update_problems(node, [ChildPresence(*each) for each in states])
+                self._update_problems(node, [ChildPresence(*child_state) for child_state in states])
             case ChildrenAwaited():
                 node.awaited = progress
             case RepliesAwaited():
@@ -576,7 +576,7 @@ def _build_node_tree(config: Config) -> dict[str, NodeViewState]:
             CLOUD, min_children=tree.min_children.get(CLOUD, 0), connected_children=0
         )
     }
-    rounds = {one.node.name: one.rounds for one in tree.inner}
+    rounds = {inner.node.name: inner.rounds for inner in tree.inner}
     for parent, children in tree.children.items():  # parents before their children
         parent_node = nodes[parent]
         parent_node.sampled_children = count_participants(

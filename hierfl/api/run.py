@@ -158,9 +158,9 @@ def run(
 def warn_of_results(runs: Sequence[RunResult]) -> None:
     """Issue each different warning of some runs once, at the caller of `run` or `compare`."""
     folders_by_line: dict[str, list[str]] = {}
-    for one in runs:
-        for line in one.warnings:
-            folders_by_line.setdefault(line, []).append(str(one.folder))
+    for result in runs:
+        for line in result.warnings:
+            folders_by_line.setdefault(line, []).append(str(result.folder))
     for line, folders in folders_by_line.items():
         # Python shows equal texts from one line only once, so a loop's runs must be named.
         warnings.warn(f"{join_names(folders)}: {line}", ResultWarning, stacklevel=3)

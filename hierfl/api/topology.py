@@ -24,8 +24,9 @@ class Topology:
         path: a topology file, or its keys as a mapping; None: no file.
         sets: `key=value` texts, as for `--set`.
         keys: the keys of a topology file as mappings, lists and scalars, or as your own classes and
-            functions; they replace those of `path`. Without `path` and `edges`, it is the default
-            federation: 2 edges with 3 devices each. `cloud.strategy` may also be an object.
+            functions; these keys replace the keys of `path`. Without `path` and `edges`, the
+            topology is the default federation: 2 edges with 3 devices each. `cloud.strategy` may
+            also be an object.
 
     Attributes:
         config: the checked configuration.

@@ -18,10 +18,10 @@ class Bar:
     """One bar of a chart.
 
     Attributes:
-        label: its name.
+        label: the bar's name.
         value: a finite number, which can be negative.
         text: the value as it is shown.
-        is_reference: whether the others are compared with it; it is grey.
+        is_reference: whether the other bars are compared with this bar, which is then grey.
     """
 
     label: str

@@ -72,9 +72,9 @@ def _render_note(text: str) -> str:
 
 def _render_comparison(record: BaselineRecord, metrics: Mapping[str, float | None]) -> str:
     """Render a table with a row for the model, and one for each baseline."""
-    names = list(dict.fromkeys(name for one in record.baselines for name in one.metrics))
+    names = list(dict.fromkeys(name for baseline in record.baselines for name in baseline.metrics))
     answers = [(f"the model after round {record.round}", metrics)]
-    answers += [(f"baseline: {one.rule}", one.metrics) for one in record.baselines]
+    answers += [(f"baseline: {baseline.rule}", baseline.metrics) for baseline in record.baselines]
     rows = (
         [answer, *(format_metric(name, scores.get(name)) for name in names)]
         for answer, scores in answers

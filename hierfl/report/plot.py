@@ -122,7 +122,9 @@ def draw_panels(rows: Sequence[Sequence[PlotPanel]]) -> Any:
     plot = NotebookFigure(
         (PANEL_SIZE_INCHES[0] * columns, PANEL_SIZE_INCHES[1] * len(rows)), layout="constrained"
     )
-    labels = [*dict.fromkeys(one.label for panel in panels for one in panel.curves if one.label)]
+    labels = [
+        *dict.fromkeys(curve.label for panel in panels for curve in panel.curves if curve.label)
+    ]
     axes_by_x_label: dict[str, Any] = {}
     axes_by_y_label: dict[str, Any] = {}
     lines: dict[str, Any] = {}
@@ -133,7 +135,7 @@ def draw_panels(rows: Sequence[Sequence[PlotPanel]]) -> Any:
         }
         axes = plot.add_subplot(len(rows), columns, position, **shared)
         axes_by_x_label[panel.x_label] = axes_by_y_label[panel.y_label] = axes
-        lines |= {one.label: _draw_curve(axes, one, labels) for one in panel.curves}
+        lines |= {curve.label: _draw_curve(axes, curve, labels) for curve in panel.curves}
         _configure_axes(axes, panel)
     if len(labels) > 1:
         _add_legend(plot, {label: lines[label] for label in labels})

@@ -117,12 +117,12 @@ def render_metric_charts(runs: Sequence[RunResult]) -> str:
 
 def _is_same_curve(run: RunResult, first: str, second: str) -> bool:
     """Return whether two metrics differ only in their unit, as the mse and a standardized one."""
-    one, other = (dict(_get_metric_points("round", name, run)) for name in (first, second))
-    total = sum(other.values())
+    curve, reference = (dict(_get_metric_points("round", name, run)) for name in (first, second))
+    total = sum(reference.values())
     # Any two single points would be multiples of each other.
-    factor = sum(one.values()) / total if total and len(one) > 1 else 1
-    return one.keys() == other.keys() and all(
-        math.isclose(one[round_], factor * other[round_], rel_tol=1e-4) for round_ in one
+    factor = sum(curve.values()) / total if total and len(curve) > 1 else 1
+    return curve.keys() == reference.keys() and all(
+        math.isclose(curve[round_], factor * reference[round_], rel_tol=1e-4) for round_ in curve
     )
 
 

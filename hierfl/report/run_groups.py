@@ -12,7 +12,7 @@ from hierfl.runs.results import RunResult
 
 _SEED_KEY = "seed"
 _PARENT_KEY = "/"
-"""Stands in a setting for the folders above a run, which tell equal folder names apart."""
+"""The key, in a run's setting, of the parent folders that tell equal folder names apart."""
 
 _KEYS_SHOWN_AS_VALUES = ("algorithm.name", _PARENT_KEY)
 
@@ -62,7 +62,7 @@ def label_settings(settings: Sequence[Mapping[str, str]]) -> list[str]:
 
 
 def _group_by_configuration(runs: Sequence[RunResult]) -> list[list[RunResult]]:
-    """Group runs whose configurations, and the settings in whose names, differ only in the seed."""
+    """Group the runs whose configurations and folder names differ only in the seed."""
     groups: dict[str, list[tuple[str, RunResult]]] = {}
     for run in runs:
         named = _parse_folder_name(run.label)
@@ -83,10 +83,10 @@ def _group_by_configuration(runs: Sequence[RunResult]) -> list[list[RunResult]]:
 
 
 def _read_setting(run: RunResult) -> dict[str, str]:
-    """Return the setting in a run's folder name, with the keys of a mapping in place of it.
+    """Return the keys and values in a run's folder name; a mapping is replaced by its own keys.
 
-    A folder name has `_` for the braces and colons of a mapping, so its keys are taken from the
-    run's configuration.
+    A folder name has `_` for the braces and colons of a mapping, so the mapping's keys are taken
+    from the run's configuration.
     """
     leaves = flatten_public_config(run.config)
     setting: dict[str, str] = {}

@@ -184,8 +184,8 @@ def render_events_table(runs: Sequence[RunResult]) -> str:
 def render_faults_table(runs: Sequence[RunResult]) -> str:
     """Return a table of the faults that have occurred in any run."""
     counts = [(run.summary or {}).get("faults", {}) for run in runs]
-    kinds = dict.fromkeys(kind for one in counts for kind in one if one[kind])
-    columns = ([(kind, one.get(kind)) for kind in kinds] for one in counts)
+    kinds = dict.fromkeys(kind for faults in counts for kind in faults if faults[kind])
+    columns = ([(kind, faults.get(kind)) for kind in kinds] for faults in counts)
     return _render_table_by_run(runs, columns) if kinds else ""
 
 
@@ -195,9 +195,9 @@ def render_config_differences(runs: Sequence[RunResult]) -> str:
         return ""
     plain = [hide_value_secrets("", run.config.model_dump(mode="json")) for run in runs]
     flat = [*map(flatten_to_dotted_keys, plain)]
-    keys = dict.fromkeys(key for one in flat for key in one)
-    differing = [key for key in keys if len({repr(one.get(key)) for one in flat}) > 1]
-    columns = ([(key, one.get(key, "-")) for key in differing] for one in flat)
+    keys = dict.fromkeys(key for settings in flat for key in settings)
+    differing = [key for key in keys if len({repr(settings.get(key)) for settings in flat}) > 1]
+    columns = ([(key, settings.get(key, "-")) for key in differing] for settings in flat)
     return _render_table_by_run(runs, columns) if differing else "<p>Nothing.</p>"
 
 

@@ -15,7 +15,10 @@ STRAGGLER_RATIO = 1.2
 """The slowest device is a straggler if it takes more than this multiple of the others' median."""
 
 FURTHER_STRAGGLER_RATIO = 2.0
-"""The same for the next devices; of many devices, some always exceed `STRAGGLER_RATIO`."""
+"""A further device is a straggler if it takes more than this multiple of the others' median.
+
+The ratio is larger than `STRAGGLER_RATIO`, because some of many devices always exceed that ratio.
+"""
 
 MAX_STRAGGLERS = 3
 """The maximum number of devices that are named."""
@@ -49,7 +52,7 @@ QUORUM_ADVICE = "; with quorum.devices below 1, the others go on without it"
 def find_stragglers(times: RoundTimes) -> list[NodeTimes]:
     """Return the nodes that hold back a round, the slowest first; none if all are alike.
 
-    An edge, a region or the cloud is among them if it is busy for longer than any device.
+    An edge, a region or the cloud is a straggler if it is busy for longer than any device.
     """
     devices = times.list_devices()
     inner = max(
@@ -199,7 +202,7 @@ def _list_own_conditions(
 ) -> list[str]:
     """Return what slows a device's CPU, as keys of `SLOWNESS_CAUSES`.
 
-    A condition that most of the other devices have too does not explain why this one is slower.
+    A condition that most of the other devices have too does not explain why this device is slower.
     """
 
     def list_conditions(node: NodeTimes) -> list[str]:

@@ -1,4 +1,4 @@
-"""The comparison of the devices' models, as summary.json and model.json have it and users read."""
+"""The comparison of the devices' models, as summary.json and model.json store it, and as text."""
 
 from __future__ import annotations
 
@@ -39,7 +39,8 @@ class FalseAlarms(BaseModel):
         share: the share of these rows that raise the alarm; None if no device has reported it.
         worst: the highest share of a device.
         devices: the number of devices that have reported.
-        following: the number of them that judge readings against their recent past.
+        following: the number of the reporting devices that judge readings against their recent
+            past.
     """
 
     intended: float

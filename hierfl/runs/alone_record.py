@@ -1,4 +1,9 @@
-"""Remembers over repeated runs that a device has not chosen the model that it trained alone."""
+"""Remembers over repeated runs that a device has not chosen the model that it trained alone.
+
+With `adapt`, a device compares the federation's model with a model that the device trains alone.
+That training takes time. So if the model trained alone has lost, the device skips the comparison
+until the settings change, its samples double, or `COMPARISON_PERIOD` common models have passed.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ from hierfl.file_names import NodeFiles
 from hierfl.process.replace_file import replace_file
 
 COMPARISON_PERIOD = 10
-"""A device trains alone for at least one in so many models."""
+"""A device trains alone for comparison at least once in this number of common models."""
 
 
 class AloneRecord(BaseModel):
@@ -24,7 +29,8 @@ class AloneRecord(BaseModel):
     Attributes:
         settings: a hash of the settings that all nodes share.
         samples: the number of the device's training samples.
-        models: the hashes of the common model then, and of those that it has adapted since.
+        models: the hash of the common model of that comparison, and the hashes of the common models
+            that the device has adapted since.
     """
 
     settings: str
@@ -43,8 +49,8 @@ def plan_alone_comparison(config: Config, folder: Path, samples: int, model: str
     Args:
         config: the configuration.
         folder: the device's model folder, beside which the record lies.
-        samples: the number of its training samples.
-        model: the hash of the common model; a restart with the same one changes nothing.
+        samples: the number of the device's training samples.
+        model: the hash of the common model; a restart with the same model changes nothing.
     """
     values = json.dumps(shared_config_values(config), sort_keys=True)
     new = AloneRecord(settings=sha256(values.encode()).hexdigest(), samples=samples, models=[model])

@@ -17,7 +17,7 @@ from hierfl.units import format_metric
 Count = Annotated[int, Field(ge=0, lt=1 << 63)]
 
 Text = Annotated[str, PlainSerializer(escape_surrogates)]
-"""A text with names of classes, which may be those of folders and so not be valid UTF-8."""
+"""A text with names of classes, which may come from folder names that are not valid UTF-8."""
 
 _ROUNDING_TOLERANCE = 1e-9
 """A model must beat a baseline by more than this share of the baseline's value."""
@@ -28,7 +28,7 @@ class Baseline(BaseModel):
 
     Attributes:
         rule: the answer in words, such as "the mean".
-        metrics: its metrics, by name; the first is the one that decides if a model is better.
+        metrics: the predictor's metrics, by name; the first metric decides if a model is better.
     """
 
     rule: Text
@@ -47,7 +47,8 @@ class ClassCounts(BaseModel):
         names: the names of the classes, [c].
         unit: what is counted: "sample" or "pixel".
         targets: the number of targets of each class, [c].
-        hits: how many of them were predicted correctly, [c]; the recall is hits / targets.
+        hits: how many targets of each class were predicted correctly, [c]; the recall is hits /
+            targets.
         confusion: the counts by true class and predicted class, [c][c]; None for many classes.
         predictions: how often each class was predicted, [c]; None if `confusion` tells, or unknown.
     """

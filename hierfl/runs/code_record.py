@@ -49,11 +49,11 @@ class CodeRecord:
 
     def list_changed_files(self, other: CodeRecord) -> list[str]:
         """Return the files that both versions have, but not with the same content in all rounds."""
-        others = {_get_module_path(name): one for name, one in other.files.items()}
+        others = {_get_module_path(name): file_hash for name, file_hash in other.files.items()}
         changed = {
             name
-            for name, one in self.files.items()
-            if others.get(_get_module_path(name), one) != one
+            for name, file_hash in self.files.items()
+            if others.get(_get_module_path(name), file_hash) != file_hash
         }
         return sorted({*changed, *self.changed_on_resume, *other.changed_on_resume})
 
@@ -108,7 +108,7 @@ def read_code_record(folder: Path) -> CodeRecord | None:
 
 
 def describe_code_change(config: Config, folder: Path) -> str:
-    """Return the names of the files that differ from those of the run in `folder`, or ""."""
+    """Return the names of the user's files that have changed since the run in `folder`, or ""."""
     stored = read_code_record(folder)
     if stored is None:
         return ""

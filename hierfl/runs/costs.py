@@ -202,7 +202,7 @@ def get_reading_gaps(costs: object) -> dict[str, float]:
     """Return the seconds without readings by node, in `node_costs` of a line of metrics.jsonl."""
     match costs:
         case {"gaps": dict(gaps)}:
-            return {name: one for name, one in gaps.items() if isinstance(one, int | float)}
+            return {name: gap_s for name, gap_s in gaps.items() if isinstance(gap_s, int | float)}
     return {}
 
 

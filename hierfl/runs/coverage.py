@@ -21,7 +21,7 @@ class CommonMetric:
     Attributes:
         samples: the number of these devices' samples; 0 if no such device is known.
         new: the value of the new model; None if it is unknown or not finite.
-        earlier: the value of the earlier model; None likewise.
+        earlier: the value of the earlier model; None if it is unknown or not finite.
         has_joined: whether a device has joined since the earlier model was evaluated.
     """
 
@@ -39,8 +39,10 @@ class Coverage:
         devices: the number of devices; 0 if the cloud has evaluated the model.
         samples: the number of samples.
         group: a hash that is equal if the same devices have evaluated as many samples each.
-        versus_best: the comparison with the best model so far, if other devices evaluated that.
-        versus_former: likewise for the previous run's model, with `repeat`.
+        versus_best: the comparison with the best model so far, if other devices evaluated that
+            model.
+        versus_former: with `repeat`, the comparison with the previous run's model, if other devices
+            evaluated that model.
         split: the number of held-out samples by kind of group; None for a test set.
     """
 

@@ -50,7 +50,8 @@ class Descent:
         omitted: how many ids are left out after the first, to bound the list.
         runs: the number of runs that the models have learnt from, with this run.
         began_at: when the run began, in seconds since 1970 by the cloud's clock; 0: unknown.
-        left: the ids of the cloud's own models that it has left to go on from `start_from`.
+        left: the ids of the cloud's own models that the cloud has abandoned to go on from
+            `start_from`.
         loss_accepted_at: `--accept-loss` has given up the other models of runs before this time.
         is_upgraded: whether the first runs were of a release that did not record their start.
         start: the id of the last model that the cloud has taken from `start_from`, or has tried.
@@ -107,7 +108,7 @@ class TracedModel:
     Attributes:
         id: the start of the hash of its shared parameters; "": unknown.
         descent: None for a model of a single run, or of a release up to 0.10.0.
-        is_repeated: whether it is of a run with `repeat`.
+        is_repeated: whether the model comes from a run with `repeat`.
     """
 
     id: str = ""
@@ -156,7 +157,7 @@ class TracedModel:
         return Fate.RETIRED if self._may_have_omitted(older) else Fate.LOST
 
     def _may_have_omitted(self, older: TracedModel) -> bool:
-        """Return whether an older model has the same first ancestor, and a place in the gap."""
+        """Return whether an older model may be among the ancestors that this model's list omits."""
         ours = self.history
         theirs = older.history
         if theirs.is_copy:  # it was judged while its place was known
@@ -182,6 +183,9 @@ def make_descent_entry(descent: Descent | None) -> dict[str, Any]:
 
 
 def is_lost(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
-    """Return whether the owner must decide about a model, now that the cloud has the `new` one."""
+    """Return whether the `old` model of repeated runs is lost if the `new` model replaces it.
+
+    Both arguments are a parsed `model.json`. The owner must decide about a lost model.
+    """
     older = TracedModel.from_description(old)
     return older.is_repeated and TracedModel.from_description(new).judge(older) is Fate.LOST

@@ -97,7 +97,7 @@ def copy_results_aside(folder: Path, names: Iterable[str]) -> Path:
 def find_unused_path(path: Path) -> Path:
     """Return the first of PATH-1, PATH-2, ... that does not exist."""
     candidates = (path.with_name(f"{path.name}-{number}") for number in count(1))
-    return next(one for one in candidates if not os.path.lexists(one))
+    return next(candidate for candidate in candidates if not os.path.lexists(candidate))
 
 
 def link_or_copy(source: str | Path, target: str | Path) -> None:

@@ -186,7 +186,8 @@ def change_run_config(
             given = format_shell_command(f"start_from={format_inline_value(str(folder))}")
             raise ConfigError(ROUNDS_KEY, problem, f"Start a new run from its model: --set {given}")
         before, now = (
-            {**collect_run_values(one), "runtime": one.runtime} for one in (config, changed)
+            {**collect_run_values(version), "runtime": version.runtime}
+            for version in (config, changed)
         )
         if others := describe_differences(
             {**before, ROUNDS_KEY: rounds}, {**now, ROUNDS_KEY: rounds}
@@ -445,7 +446,7 @@ def is_run_finished(config: Config, folder: Path) -> bool:
 
 
 def describe_config_changes(config: Config, file: Path) -> list[str]:
-    """Return how a configuration differs from that of a run, in keys that a run must keep."""
+    """Return the differences from the configuration in `file`, in keys that a run must keep."""
     return describe_differences(collect_run_values(load_config(file)), collect_run_values(config))
 
 

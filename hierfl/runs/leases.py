@@ -29,7 +29,7 @@ LOCAL_LOCK_FILE_SYSTEMS = {"gpfs", "beegfs"}
 """File systems on which flock(2) holds within one machine: always, or by default."""
 
 LOCAL_LOCK_MOUNT_OPTIONS = {"localflock", "localflocks", "local_lock=flock", "local_lock=all"}
-"""The mount options with that effect: of Lustre, of GFS2 and OCFS2, and of NFS."""
+"""The mount options of Lustre, GFS2, OCFS2 and NFS that limit flock(2) to one machine."""
 
 RENEWAL_INTERVAL_S = 5.0
 
@@ -111,7 +111,7 @@ def _measure_age_s(renewed_ns: int) -> float:
 
 def _is_abandoned(host: str, renewed_ns: int) -> bool:
     """Return whether a lease is without an owner, for a caller that holds this machine's lock."""
-    # While the lock is held, a lease with this machine's name can only be that of a dead process.
+    # While the lock is held, a lease with this machine's name can only belong to a dead process.
     return host == socket.gethostname() or _measure_age_s(renewed_ns) > EXPIRY_AFTER_S
 
 

@@ -57,7 +57,7 @@ class ModelChoice:
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether the model is that of a run that has not reached its end."""
+        """Whether the model belongs to a run that has not reached its end."""
         return self.is_run and resolve_model_file(self.folder).name == RunFiles.LATEST_WEIGHTS
 
     def read_round(self) -> int | None:

@@ -38,7 +38,10 @@ from hierfl.shipping.project_files import list_project_files
 log = logging.getLogger(__name__)
 
 RECENT_PAST_KEY = "recent_past"
-"""A key within `anomaly_scorer`: neither is of use without the other."""
+"""The key, within `anomaly_scorer` of `model.json`, of the stored `RecentPast`.
+
+The key lies there because neither the scorer nor the `RecentPast` is of use without the other.
+"""
 
 RUN_INFO_KEYS = (
     REPEATED_KEY,
@@ -163,7 +166,9 @@ def replace_model_folder(folder: Path, config: Config) -> Iterator[Path]:
             (new / path).write_bytes(data)
         yield new
         successor = trace_model_folder(new)
-        if not any(_is_same_model(folder, one) for one in (new, find_common_model(new))):
+        if not any(
+            _is_same_model(folder, candidate) for candidate in (new, find_common_model(new))
+        ):
             keep_earlier_model(folder, config, successor)
         replace_folder(folder, new)
         if _is_node_model(folder):
@@ -175,9 +180,14 @@ def replace_model_folder(folder: Path, config: Config) -> Iterator[Path]:
 
 
 def _is_same_model(old: Path, new: Path) -> bool:
-    """Compare two folders; `model_sha256` would leave out personal layers, classes and alarms."""
+    """Return whether two model folders hold the same model.
+
+    `model_sha256` would not do, since that hash leaves out personal layers, classes and alarms.
+    """
     try:
-        before, now = (json.loads((one / RunFiles.DESCRIPTION).read_bytes()) for one in (old, new))
+        before, now = (
+            json.loads((folder / RunFiles.DESCRIPTION).read_bytes()) for folder in (old, new)
+        )
         keys = [key for key in ("learnt_from", "threshold") if key in before]
         return all(before[key] == now.get(key) for key in keys) and filecmp.cmp(
             old / RunFiles.WEIGHTS, new / RunFiles.WEIGHTS, shallow=False
@@ -193,13 +203,14 @@ def _is_node_model(folder: Path) -> bool:
 def keep_earlier_model(folder: Path, config: Config, successor: TracedModel | None = None) -> None:
     """Copy a node's NAME.model before it is replaced, unless a repeated run has continued it.
 
-    This is the one place that decides whether a node's model may be overwritten. Repeated runs
-    keep an earlier model of repeated runs with `keep_model`. Any other becomes NAME.earlier-N.
+    This is the one place that decides whether a node's model may be overwritten. Repeated runs keep
+    an earlier model of repeated runs with `keep_model`. Any other model becomes NAME.earlier-N.
 
     Args:
         folder: the model folder.
         config: the configuration of the run that replaces the model.
-        successor: the model that takes its place; None: that of a release up to 0.10.0.
+        successor: the model that replaces the model in `folder`; None: a model of a release up to
+            0.10.0.
 
     Raises:
         OSError: if this fails; the model must not be replaced then.

@@ -85,7 +85,7 @@ class NodeRecorder:
 
     Args:
         file: nodes.csv.
-        ledger: that of the root's link. The caller opens it.
+        ledger: the ledger of the root's link, which the caller opens.
         own: measures the root itself.
         energy: gets the nodes' reports from the caller.
         get_role: returns the role of a node.
@@ -181,7 +181,7 @@ class NodeRecorder:
             cells["compute_s"] = entry.usage.compute_s + entry.unexplained_s
             cells["transfer_s"] = None if role == "cloud" else entry.transfer_s
             estimated.update(_PROCESS_COLUMNS if entry.usage.shares_process else ())
-        elif role == "device":  # the time of an edge would be mostly that of its devices
+        elif role == "device":  # the time of an edge would be mostly its devices' time
             cells["compute_s"] = entry.unexplained_s
         if "compute_s" in cells:
             cells["wait_s"] = max(seconds - cells["compute_s"] - entry.transfer_s, 0.0)
@@ -202,7 +202,9 @@ class NodeRecorder:
             phase=phase[1],
             parent="" if role == "cloud" else entry.parent or CLOUD,
             estimated=tuple(
-                one for one in NODE_COLUMNS if one in estimated and cells.get(one) is not None
+                column
+                for column in NODE_COLUMNS
+                if column in estimated and cells.get(column) is not None
             ),
             **cells,
         )
@@ -260,7 +262,7 @@ def _cut_file(file: Path, first: Phase, columns: Sequence[str]) -> Sequence[str]
     and kept under another name, since it may have the user's own columns.
 
     Returns:
-        The file's columns, to which those of `columns` are added that it has lacked.
+        The file's columns, extended by any column of `columns` that the file has lacked.
     """
     if not file.is_file():  # a script may write to a pipe or a terminal
         return columns

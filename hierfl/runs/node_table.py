@@ -47,10 +47,11 @@ class NodeRow:
         celsius: the temperature of the machine's CPU.
         throttled: `heat`, `voltage`, `quota` or `no`.
         joules: the node's power times the length of the phase.
-        parent: the node that it answered; "" for the cloud.
+        parent: the node that this node answered; "" for the cloud.
         estimated: the names of the columns that are estimates in this row.
         vote_steps: the steps that the optimizers of a Flower app's node have voted on.
-        vote_bytes: their payload in both directions, a part of `bytes_up` and `bytes_down`.
+        vote_bytes: the payload of these votes in both directions, a part of `bytes_up` and
+            `bytes_down`.
         vote_wait_s: the part of `wait_s` for which the node's ballots waited at its parent.
     """
 

@@ -24,8 +24,8 @@ _RUN_FILE_NAMES = {name for key, name in vars(RunFiles).items() if key.isupper()
 def delete_old_runs(config: Config, folder: Path) -> None:
     """Delete the numbered run folders in `folder`, except the last `repeat.keep`.
 
-    The run whose model is in use stays too, and so does one with spent privacy that the others
-    have not recorded: without it, the total epsilon would be understated.
+    The run whose model is in use stays too, and so does a run with spent privacy that the other
+    runs have not recorded: without that run, the total epsilon would be understated.
     """
     if config.repeat is None or config.repeat.keep is None:
         return
@@ -58,7 +58,7 @@ def _is_run_or_remains(run: Path) -> bool:
 
 
 def delete_old_records(config: Config, state: Path, name: str) -> None:
-    """Delete a node's records for `replay`, except those of `repeat.keep` runs."""
+    """Delete a node's records for `replay`, except the records of the last `repeat.keep` runs."""
     if config.repeat is None or config.repeat.keep is None or not state.is_dir():
         return
     try:

@@ -84,7 +84,7 @@ def describe_missed_rounds(tree: Tree, missed_rounds: Mapping[str, int], rounds:
 
     def describe_node(name: str) -> str:
         missed = missed_rounds[name]
-        below = [one for one in tree.names_below(name) if one not in tree.children]
+        below = [node for node in tree.names_below(name) if node not in tree.children]
         devices = sum(missed_rounds.get(device, 0) >= missed for device in below)
         company = f" with its {format_count(devices, 'device')}" if devices else ""
         return f"{name}{company} in {missed} of {format_count(rounds, 'round')}"

@@ -172,7 +172,10 @@ def read_model_records(model: Path) -> PrivacyRecords:
 
 
 def _read_source_records(source: Path, visited: set[Path]) -> PrivacyRecords:
-    """Like `read_model_records`; the folders in `visited` are skipped, and others added to it."""
+    """Return a model's records of privacy spent, as `read_model_records` does.
+
+    The folders in `visited` are skipped, and the folders that are read are added to `visited`.
+    """
     folder = (source.parent if source.is_file() else source).resolve()
     if folder in visited:
         return {}
@@ -190,7 +193,7 @@ def _read_source_records(source: Path, visited: set[Path]) -> PrivacyRecords:
 
 
 def _reconstruct_records(run: Path, visited: set[Path]) -> PrivacyRecords:
-    """Return the records of a run that has no such file, with or without noise."""
+    """Return the records of a run that has no file of records, with or without noise."""
     config = load_config(run / RunFiles.CONFIG)
     records = {} if config.start_from is None else _read_source_records(config.start_from, visited)
     if config.privacy is not None and config.is_noisy and config.privacy.noise_multiplier:

@@ -75,9 +75,10 @@ class NextRun:
     """The next run of a repeating federation: its configuration, folder and start condition.
 
     The run starts from the weights of `find_last_model`. An unfinished run is resumed until the
-    following run is due. If the configuration has changed, a new run starts at once instead. So it
-    does in an empty last folder, which is made when the model of a run has changed. It also starts
-    at once from a `start_from` that takes the place of the last model; see `is_new_start`.
+    following run is due. If the configuration has changed, a new run starts at once instead. A run
+    also starts at once in an empty last folder, which is made when the model of a run has changed.
+    Finally, a run starts at once from a `start_from` that takes the place of the last model; see
+    `is_new_start`.
 
     Attributes:
         config: the run's configuration.

@@ -31,7 +31,7 @@ WARNING_PREFIX = "warning: "
 
 MAX_WARNINGS = 100
 MAX_SIMILAR_WARNINGS = 5
-"""The most warnings that are kept, in all and of those that differ only in their numbers."""
+"""The most warnings that are kept: in all, and among warnings that differ only in their numbers."""
 
 OVERFLOW_WARNING = "there were more warnings than are kept here; the cloud has printed them"
 

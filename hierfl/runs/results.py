@@ -26,7 +26,7 @@ JsonRow = Mapping[str, Any]
 
 X_AXES = ("round", "steps", "time", "wall_s", "bytes", "bytes_all")
 """The possible x axes of a curve. `time` is `wall_s`. `bytes` is the payload of one device, up and
-down; `bytes_all` that of all links."""
+down; `bytes_all` is the payload of all links."""
 
 ENERGY_AXIS = "joules"
 """A further x axis of runs that report energy: what all nodes with a known power have used."""

@@ -1,4 +1,8 @@
-"""Works out the descent of a repeated run at the cloud, and keeps it in the run folder."""
+"""Works out the descent of a repeated run at the cloud, and keeps it in the run folder.
+
+A run's descent lists the earlier models that the run builds on. `hierfl.runs.descent` explains why
+nodes need that list.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +28,10 @@ MAX_LEFT_MODELS = 32
 def is_new_start(start: Path, last: Path) -> bool:
     """Return whether a cloud with runs of its own shall go on from `start_from` instead.
 
-    It does so once for a model of repeated runs that its last model does not descend from. Any
-    other model, such as a pretrained one, starts only the first run. So does a folder whose own
-    federation goes on training: of that family, only a copy that a node has kept is taken again.
+    The cloud does so once for a model of repeated runs that the cloud's last model does not descend
+    from. Any other model, such as a pretrained one, starts only the first run. A folder whose own
+    federation goes on training also starts only one run: of that federation's later models, only a
+    copy that a node has kept is taken again.
 
     Args:
         start: the weights file of `start_from`.

@@ -18,8 +18,8 @@ class PayloadBaseline:
     """The payload that a run would have had otherwise.
 
     Attributes:
-        label: one word for it.
-        description: what would have sent it.
+        label: one word for the baseline.
+        description: what would have sent this payload.
         bytes: the payload by link; empty if it is unknown, so that no saving can be shown.
     """
 

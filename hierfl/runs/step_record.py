@@ -1,6 +1,6 @@
 """The record of an edge's steps: the voters and decisions of each step, one line per round.
 
-`hierfl replay` repeats the steps from it, and finds the first one that differs.
+`hierfl replay` repeats the steps from this record, and finds the first step that differs.
 """
 
 from __future__ import annotations
@@ -111,14 +111,15 @@ class StepRecordWriter:
 
     def _encode_round(self, record: RoundRecord) -> dict[str, Any]:
         changes = {
-            step: self._encode_voter_change(each) for step, each in record.voters_by_step.items()
+            step: self._encode_voter_change(voters)
+            for step, voters in record.voters_by_step.items()
         }
         return {
             "round": record.round,
             "base": record.base,
             **({} if changes == {1: {}} else {"from": changes}),
             **({"sampled": record.sampled} if record.sampled else {}),
-            "decisions": "".join(f"{each:08x}" for each in record.decisions),
+            "decisions": "".join(f"{checksum:08x}" for checksum in record.decisions),
         }
 
     def _encode_voter_change(self, voters: StepVoters) -> dict[str, Any]:

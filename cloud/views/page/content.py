@@ -167,7 +167,7 @@ def render_charts(history: Sequence[Mapping[str, Any]]) -> dict[str, str]:
             points = [(row[key], row[column]) for row in rows if row.get(column) is not None]
             if points:
                 series.append(ChartSeries(format_column_label(column.lstrip("\0")), points))
-        labels = [one.label for one in series]
+        labels = [curve.label for curve in series]
         legend_html = "" if labels == [format_column_label(name)] else render_legend(labels)
         return (
             render_figure(name, legend_html, render_line_chart(series, x, name)) if series else ""
@@ -214,7 +214,10 @@ def _serialize_event(line: EventLine) -> dict[str, Any]:
 
 
 def _extract_chart_row(line: Mapping[str, Any]) -> dict[str, float | None]:
-    """Return the numbers of a line of metrics.jsonl, the worst device's, and all links' payload."""
+    """Return the values of a line of metrics.jsonl that the charts can show, by column.
+
+    The values are the line's own numbers, the worst device's metric, and the payload of all links.
+    """
     numbers = {
         name: value
         for name, value in get_line_columns(line).items()

@@ -70,7 +70,7 @@ class NodeSerializer:
         return [self._serialize_edge(edge) for edge in self._state.edges]
 
     def _get_current_step(self, edge: NodeViewState) -> StepDone | None:
-        """Return an edge's last step, unless its speed and its voters no longer hold."""
+        """Return an edge's last step, unless that step's speed and voters are out of date."""
         step = edge.last_step
         if step is None or self._phase in FINAL_PHASES:
             return step

@@ -142,7 +142,7 @@ function showNow(news) {
   $("pace-title").textContent = now.pace_unit + " per second";
   $("pace").textContent = now.steps_per_s ? decimal(now.steps_per_s) : "-";
   $("pace-note").textContent = now.waits ? "the run waits" : now.steps_per_s && now.edges.length > 1 ? "of the slowest edge" : "";
-  // Headers are counted per round, so those of the most recent steps are still missing.
+  // Headers are counted per round, so the headers of the most recent steps are still missing.
   const sent = total(now.bytes) + now.recent_payload;
   const network = total(now.network_bytes) && total(now.network_bytes) + now.recent_payload;
   $("sent").textContent = network || sent ? size(network || sent) : "-";
@@ -207,7 +207,7 @@ function showRounds() {
   $("loss").textContent = figure("loss", "loss" in withLoss ? withLoss.loss : withLoss.train_loss);
   $("loss-note").textContent = after(withLoss) + ", training " + figure("loss", withLoss.train_loss) + worst("loss");
 }
-function showCharts() {  // the cloud draws them as those of reports, with all names escaped
+function showCharts() {  // the cloud draws them like a report's charts, with all names escaped
   const none = now.phase === "done" && !rows.length ? "There were no rounds of training." : rows.length ? "There are no metrics yet." : "No round is done yet.";
   $("charts").innerHTML = charts[axis] || `<p class="dim">${none}</p>`;
 }

@@ -22,7 +22,7 @@ static glob_t paths;
 static size_t next_path;
 static FILE *file;
 static csv_line columns; /* the names of the first file; others may have another order */
-static csv_line names;   /* those of the open file */
+static csv_line names;   /* the open file's names */
 static size_t sources[MAX_CELLS]; /* the position of each column among `names` */
 static csv_line line;
 

@@ -1,4 +1,4 @@
-// The library's files and those of the log: in LittleFS where the core has it, and otherwise in RAM.
+// The library's files and the log's files: in LittleFS where the core has it, and otherwise in RAM.
 #pragma once
 
 #include <Arduino.h>

@@ -97,7 +97,7 @@ typedef struct {
     int (*read_row)(void *context, hierfl_row *row);
 
     /* Read exactly `size` bytes, and return whether that worked. Beyond a file's end, any bytes
-     * will do as well, such as those of erased flash. */
+     * will do as well, such as the bytes of erased flash. */
     bool (*read_file)(void *context, hierfl_file file, uint32_t offset, void *data, size_t size);
 
     /* One file at a time is written, in order. Offset 0 discards the file's old content, and gives

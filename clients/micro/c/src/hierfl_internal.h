@@ -205,7 +205,7 @@ typedef hierfl_status (*hierfl_work)(hierfl_board *board);
 struct hierfl_board {
     hierfl_settings settings;
     hierfl_callbacks callbacks;
-    uint32_t table_rows; /* the rows before those of the log */
+    uint32_t table_rows; /* the rows before the log's rows */
 
     /* The buffer holds two stacks. From its start grow the predictor, the samples and the trainer,
      * each of which outlives the next. From its end grows what one request needs. */

@@ -6,7 +6,7 @@
 #include "hierfl_internal.h"
 
 typedef struct {
-    uint32_t generation; /* one more than that of the other file when this one was written */
+    uint32_t generation; /* the other file's generation plus 1 when this one was written */
     uint32_t setup_size;
     uint32_t alarm_size;
 } model_header;

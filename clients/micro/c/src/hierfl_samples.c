@@ -4,7 +4,7 @@
  */
 #include "hierfl_internal.h"
 
-#define FIRST_LOG_NUMBER 0x10000000ul /* the numbers below are those of rows that always stay */
+#define FIRST_LOG_NUMBER 0x10000000ul /* lower numbers belong to rows that always stay */
 #define RANGE_BYTES 9
 #define MAX_NUMERIC_LABEL 1e9f
 #define LOWER_CASE_BIT 0x20

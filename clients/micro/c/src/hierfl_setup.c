@@ -291,7 +291,7 @@ static bool has_same_letters(const char *first, const char *second) {
 }
 
 /* Return the owner's column with this name, or else the only one with its letters and digits.
- * The model has the federation's spelling, which may be that of another device. */
+ * The model has the federation's spelling, which may be another device's spelling. */
 static uint16_t find_column(const hierfl_settings *settings, const char *name) {
     size_t similar = 0;
     size_t similar_count = 0;

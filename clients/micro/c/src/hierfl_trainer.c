@@ -146,7 +146,7 @@ hierfl_status hierfl_begin_round(hierfl_board *board) {
 
 /* -- STEP and SCALES ------------------------------------------------------------------------- */
 
-/* Set a bit for each negative value; zeros get signs that cancel those of other devices.
+/* Set a bit for each negative value; zeros get signs that cancel other devices' signs.
  * Subnormal values count as 0, as some processors make them. */
 static void pack_signs(hierfl_trainer *trainer, size_t turn, bool inverts_zero_signs) {
     memset(trainer->signs, 0, count_sign_bytes(&trainer->model));
