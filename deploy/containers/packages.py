@@ -81,7 +81,9 @@ def _install_fewer_packages(
 ) -> None:
     """Install what the nodes cannot start without, after `error` for all requirements."""
     remedy = CONFLICT_REMEDY if isinstance(error, RequirementConflict) else _INDEX_REMEDY
-    missing = [one for one in needed if canonicalize_name(one.name) not in in_image]
+    missing = [
+        requirement for requirement in needed if canonicalize_name(requirement.name) not in in_image
+    ]
     tried = needed + wanted
     for fewer in (needed, missing):
         if fewer == tried:
@@ -89,8 +91,12 @@ def _install_fewer_packages(
         tried = fewer
         with suppress(ResolutionError):
             _replace_packages(folder, fewer, in_image)
-            dropped = (one for one in needed + wanted if one not in fewer)
-            names = ", ".join(one.name for one in dropped if not _is_satisfied(one, in_image))
+            dropped = (requirement for requirement in needed + wanted if requirement not in fewer)
+            names = ", ".join(
+                requirement.name
+                for requirement in dropped
+                if not _is_satisfied(requirement, in_image)
+            )
             warning = f"warning: the nodes start without the requirements of {names}:"
             print(warning, error.message, remedy, sep="\n", file=sys.stderr)
             return
@@ -153,7 +159,11 @@ def _replace_packages(
         if changes:
             print(f"installing {', '.join(changes)}", flush=True)
             # uv prints addresses without their passwords.
-            by_url = {str(canonicalize_name(one.name)): str(one) for one in requirements if one.url}
+            by_url = {
+                str(canonicalize_name(requirement.name)): str(requirement)
+                for requirement in requirements
+                if requirement.url
+            }
             changes = [by_url.get(change.split()[0], change) for change in changes]
             # Nodes cannot write to the volume, so each start would compile the modules again.
             install += ["--no-deps", "--compile-bytecode", "--target", IMPORT_FOLDER_NAME]

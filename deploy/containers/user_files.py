@@ -126,9 +126,11 @@ class MountedUserFiles:
         if len(links) > MAX_SINGLE_FILES:
             self._lost_links.update(map(os.path.relpath, links))
             links = []
-        hidden = [one for one, why in listing.withheld.items() if why is not FileReason.BROKEN_LINK]
+        hidden = [
+            file for file, why in listing.withheld.items() if why is not FileReason.BROKEN_LINK
+        ]
         divided = {*closed, *(up for entry in (*closed, *hidden, *links) for up in entry.parents)}
-        self._withheld |= {one.absolute(): why for one, why in listing.withheld.items()}
+        self._withheld |= {file.absolute(): why for file, why in listing.withheld.items()}
         if path in divided:
             self._divided.add(os.path.relpath(path))
         return sorted(

@@ -87,8 +87,8 @@ def run_checks(config: Config, node: str | None) -> Iterator[DoctorFinding]:
     if node is None:
         yield from _check_whole_tree(config)
     else:
-        for each in nodes:
-            yield from _check_node(config, each, model, common)
+        for name in nodes:
+            yield from _check_node(config, name, model, common)
         yield from _check_other_edges(config, nodes, model, common)
 
 

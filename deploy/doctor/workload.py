@@ -168,8 +168,8 @@ def _load_per_device_data(config: Config, devices: Sequence[str]) -> tuple[str, 
         return "the cloud needs none", None
     data_by_node = {node: load_node_data(config, node) for node in devices}
     # Called for its error: it raises if the data of the devices do not fit together.
-    merge_facts({node: require_facts(one) for node, one in data_by_node.items()})
-    samples = sum(len(one.require_train_samples()) for one in data_by_node.values())
+    merge_facts({node: require_facts(data) for node, data in data_by_node.items()})
+    samples = sum(len(data.require_train_samples()) for data in data_by_node.values())
     where = devices[0] if len(devices) == 1 else f"{len(devices)} devices"
     return f"{format_count(samples, 'sample')} of {where}", data_by_node[devices[0]]
 

@@ -186,7 +186,7 @@ class NodeDispatcher:
             for node_id in names.keys() - busy
         ]
         self._pending.send(
-            [((one.metadata.dst_node_id, time.monotonic()), one) for one in messages]
+            [((message.metadata.dst_node_id, time.monotonic()), message) for message in messages]
         )
 
     def _process_replies(self) -> None:
@@ -244,7 +244,7 @@ class PendingFlowerMessages(Generic[T]):
 
     def send(self, messages: Sequence[tuple[T, Message]]) -> None:
         """Send (tag, message) pairs; if the SuperLink refuses the batch, send them one by one."""
-        ids = [*self._grid.push_messages([one for _, one in messages])] if messages else []
+        ids = [*self._grid.push_messages([message for _, message in messages])] if messages else []
         for (tag, message), message_id in zip_longest(messages, ids):
             # A batch that is too large gets no ids.
             if len(messages) > 1 and len(ids) != len(messages):

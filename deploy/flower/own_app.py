@@ -32,7 +32,9 @@ def write_hierfl_app(home: Path) -> Path:
     hierfl_pyproject = (SOURCE_DIR / "pyproject.toml").read_text(encoding="utf-8")
     # The tables are copied as text, because parsing them would lose their comments.
     sections = re.split(r"^(?=\[)", hierfl_pyproject, flags=re.MULTILINE)
-    text = PYPROJECT_HEADER + "".join(one for one in sections if one.startswith("[tool.flwr."))
+    text = PYPROJECT_HEADER + "".join(
+        table for table in sections if table.startswith("[tool.flwr.")
+    )
     text = re.sub(r"(?m)^fab-exclude = .*\n", "", text)  # a user's copy may need other files
     (folder / "pyproject.toml").write_text(text, encoding="utf-8")
     return folder

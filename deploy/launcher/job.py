@@ -244,8 +244,8 @@ def format_placement(
                 f"{len(devices)} devices ({devices[0]} to {devices[-1]})"
             ]
         nodes.setdefault(machine.name, []).extend(local_nodes)
-    each = (f"{name}: {', '.join(names) or 'nothing'}" for name, names in nodes.items())
-    return f"job {slurm.get_job_id()} runs on {'; '.join(each)}"
+    placements = (f"{name}: {', '.join(names) or 'nothing'}" for name, names in nodes.items())
+    return f"job {slurm.get_job_id()} runs on {'; '.join(placements)}"
 
 
 # -- addresses, ports and certificates -------------------------------------------------------------
@@ -278,8 +278,10 @@ def place_on_job_machines(
         local_ports = stack.enter_context(PortReservations())
         addresses = {CLOUD: local_ports.reserve_port("cloud.address", f"{ips['']}:0")}
         parents = {
-            one: [name for name in config.tree.children if machine_by_process.get(name) == one]
-            for one in machines
+            machine: [
+                name for name in config.tree.children if machine_by_process.get(name) == machine
+            ]
+            for machine in machines
         }
         # All holders are started before any is read, so that they start in parallel.
         holders = [

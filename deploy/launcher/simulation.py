@@ -249,7 +249,7 @@ class SimulatedGrid(MemoryGrid):
 
     def drop(self, message_ids: Collection[str]) -> None:
         self.requests.forget_unsent(
-            [one for child in self.roster for one in child.drop(message_ids)]
+            [dropped for child in self.roster for dropped in child.drop(message_ids)]
         )
 
     def transmit(self, node_id: int, frame: bytes) -> None:

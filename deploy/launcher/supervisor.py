@@ -115,7 +115,7 @@ class ProcessSupervisor:
         finally:
             for role in reversed(dict.fromkeys(command.role for command in commands)):
                 left = self._processes.running
-                self._processes.stop(each for each in left if each.command.role == role)
+                self._processes.stop(process for process in left if process.command.role == role)
 
     def _supervise(self) -> None:
         """Wait until the cloud has finished, then a limited time for the other nodes."""

@@ -51,7 +51,9 @@ def fork_workers(
         try:
             for first in range(num_workers):
                 assigned = {name: children[name] for name in names[first::num_workers]}
-                workers.append(_WorkerProcess(assigned, [one.connection for one in workers], relay))
+                workers.append(
+                    _WorkerProcess(assigned, [worker.connection for worker in workers], relay)
+                )
                 connections.enter_context(workers[-1].connection)
             remote = {
                 name: _ChildInWorker(workers[i % num_workers], name) for i, name in enumerate(names)

@@ -84,19 +84,19 @@ def plot_load_test(measured: LoadTestLogs, file: Path) -> str:
     steps = [PlotCurve("", [at - start for at, _ in times], [1000 * s for _, s in times])]
     cpu = []
     memory = []
-    for each in measured.all_logs:
+    for log in measured.all_logs:
         at = []
         busy = []
         memory_mb = []
-        for samples in each.split_by_restart():
+        for samples in log.split_by_restart():
             for previous, current in pairwise(samples):
                 at.append(current["at"] - start)
                 busy.append(
                     (current["cpu"] - previous["cpu"]) / max(current["at"] - previous["at"], 1e-9)
                 )
                 memory_mb.append(current["rss"] / 1e6)
-        cpu.append(PlotCurve(each.name, at, busy))
-        memory.append(PlotCurve(each.name, at, memory_mb))
+        cpu.append(PlotCurve(log.name, at, busy))
+        memory.append(PlotCurve(log.name, at, memory_mb))
     panels = {"step (ms)": steps, "CPU (cores)": cpu, "memory (MB)": memory}
     x = "time from the first step (s)"
     rows = [[PlotPanel(drawn, x, y, from_zero=True)] for y, drawn in panels.items()]

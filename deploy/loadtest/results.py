@@ -229,9 +229,9 @@ class LoadTestLogs:
     def _compute_peak_memory(self) -> int:
         """Return the peak memory of all processes together, bytes."""
         samples = [
-            (line["at"], each.name, int(line["pss"]))
-            for each in self.all_logs
-            for line in each.select_entries("pss")
+            (line["at"], log.name, int(line["pss"]))
+            for log in self.all_logs
+            for line in log.select_entries("pss")
         ]
         pss_by_process: dict[str, int] = {}
         peak = 0
@@ -243,20 +243,18 @@ class LoadTestLogs:
     def _compute_growth_per_device(
         self, processes: list[MeterLog], start: float, end: float
     ) -> float:
-        return (
-            sum(each.compute_memory_growth(start, end) for each in processes) / self._load.devices
-        )
+        return sum(log.compute_memory_growth(start, end) for log in processes) / self._load.devices
 
     def _compute_utilization(self, cores: int, memory: int, used: int) -> dict[str, float]:
         seconds = self.end - self.start
         busy = {
-            each.name: each.compute_cpu_seconds(self.start, self.end) / seconds
-            for each in self.all_logs
+            log.name: log.compute_cpu_seconds(self.start, self.end) / seconds
+            for log in self.all_logs
         }
-        edge = max((each.name for each in self._edge_logs), key=busy.__getitem__)
-        host = max((each.name for each in self._device_logs), key=busy.__getitem__)
+        edge = max((log.name for log in self._edge_logs), key=busy.__getitem__)
+        host = max((log.name for log in self._device_logs), key=busy.__getitem__)
         descriptors = max(
-            line["open"] for each in self.all_logs for line in each.select_entries("open")
+            line["open"] for log in self.all_logs for line in log.select_entries("open")
         )
         shares = {
             f"one core, by {edge}": busy[edge],
@@ -265,4 +263,4 @@ class LoadTestLogs:
             "descriptors of a process": descriptors / resource.getrlimit(resource.RLIMIT_NOFILE)[0],
             "memory of this machine": used / memory,
         }
-        return dict(sorted(shares.items(), key=lambda item: -item[1]))
+        return dict(sorted(shares.items(), key=lambda name_and_share: -name_and_share[1]))

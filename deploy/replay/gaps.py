@@ -55,7 +55,7 @@ def _iter_edge_gaps(
     per_round = tree.find(edge).rounds
     for round_, names in absent.items():
         own_rounds = range((round_ - 1) * per_round + 1, round_ * per_round + 1)
-        recorded = [one in rounds and bool(rounds[one].decisions) for one in own_rounds]
+        recorded = [number in rounds and bool(rounds[number].decisions) for number in own_rounds]
         if edge not in names and not all(recorded):
             yield f"the record of {edge} lacks steps of round {round_}"
         # With `failover`, an edge and its devices undo such a round; a region does not.
@@ -94,7 +94,7 @@ def _iter_returning_devices(
     tree = config.tree
     first_missed: dict[str, int] = {}
     last_edges: dict[str, tuple[str, int]] = {}
-    for round_, edge in sorted((one, name) for name in records for one in records[name]):
+    for round_, edge in sorted((number, name) for name in records for number in records[name]):
         record = records[edge][round_]
         if not record.decisions or edge in absent.get(-(-round_ // tree.find(edge).rounds), ()):
             continue

@@ -106,7 +106,7 @@ class ReplayClusterGrid(RecordedGrid):
         super().__init__(devices, joined)
         self._rounds = rounds
         self.sampled_by_round = {
-            number: one.sampled for number, one in rounds.items() if one.sampled
+            number: record.sampled for number, record in rounds.items() if record.sampled
         }
         self._round = 0
 
@@ -154,7 +154,11 @@ class _RecordedStepRound(StepRound):
         recorded = self._get_recorded_voters()
         skipped = {*recorded.absent} - self._unasked.intersection(recorded.examples)
         names = self._names
-        return [one for one in self._round.voters() if one in names and names[one] not in skipped]
+        return [
+            node_id
+            for node_id in self._round.voters()
+            if node_id in names and names[node_id] not in skipped
+        ]
 
     def request(self, node_id: int) -> EncodedStepRequest | None:
         return self._round.request(node_id)

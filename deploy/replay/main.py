@@ -172,7 +172,9 @@ class _RecordedRun:
         devices = set[str]()
         for round_, absent in self.absent.items():
             own_rounds = range((round_ - 1) * per_round + 1, round_ * per_round + 1)
-            if edge not in absent and not all(one in self.records[edge] for one in own_rounds):
+            if edge not in absent and not all(
+                number in self.records[edge] for number in own_rounds
+            ):
                 devices |= {*tree.clusters[edge]} - absent
         return devices
 

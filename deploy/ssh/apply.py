@@ -292,7 +292,9 @@ def _build_chown_commands(desired: DesiredHostState, current: HostFacts) -> list
     stop = [f": > {started}/{unit}\nsystemctl stop {unit}.service" for unit in units]
     paths = desired.host.paths
     written = [paths.nodes, paths.runs, paths.work, paths.cache]
-    give = [f"if [ -d {one} ]; then chown -R {desired.host.user} {one}; fi" for one in written]
+    give = [
+        f"if [ -d {folder} ]; then chown -R {desired.host.user} {folder}; fi" for folder in written
+    ]
     # The caller changes the state folder's own owner afterwards, so an interruption is noticed.
     return [*stop, *give]
 

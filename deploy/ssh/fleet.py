@@ -235,15 +235,15 @@ class HostFleet:
         """Check the revocation list; return the package to install, or None if no host needs it."""
         # Checked before it is copied: parents with an unreadable list would admit nobody.
         load_revocation_list(self._config)
-        installing = [one for one in self._hosts.values() if one.installs_package]
+        installing = [state for state in self._hosts.values() if state.installs_package]
         if not installing:
             return None
-        extras = tuple(sorted({extra for one in installing for extra in one.extras}))
+        extras = tuple(sorted({extra for state in installing for extra in state.extras}))
         former = HostVersions.read(self.versions_file)
         package = prepare_install_package(
             wheel, constraints, self._code.bundle.requirements, extras, former
         )
-        if wheel is not None or all(one.needs_torch for one in installing):
+        if wheel is not None or all(state.needs_torch for state in installing):
             return package
         return replace(package, wheel_without_torch=build_running_wheel(requires_torch=False)[1])
 

@@ -158,8 +158,12 @@ class HostCode:
         readers = devices | {config.data_root(node) for node in nodes if node == CLOUD}
         sent = {**self.files, **self.data_by_host[host.name]}
         # An empty folder alone is no data. Beside devices, the cloud needs none.
-        served = {one for one in readers if any(sent.get(path) is not None for path in needed[one])}
-        is_complete = all(needed[one] <= sent.keys() for one in readers)
+        served = {
+            data_root
+            for data_root in readers
+            if any(sent.get(path) is not None for path in needed[data_root])
+        }
+        is_complete = all(needed[data_root] <= sent.keys() for data_root in readers)
         has_all = served and devices <= served and is_complete
         root = self._locate_in_code(config.data.root)
         if root and has_all and host.data is None:
@@ -203,7 +207,9 @@ def _describe_common_folder(config: Config, host: InventoryHost) -> Iterator[str
     """Yield warnings if a host's `data` replaces several folders of the topology's `data.root`."""
     if host.data is None or host.copy_data or config.app is not None or not config.data.is_own:
         return
-    devices = [one for one in list_host_nodes(config, host) if config.tree.roles[one] == "device"]
+    devices = [
+        node for node in list_host_nodes(config, host) if config.tree.roles[node] == "device"
+    ]
     if len({*map(config.data_root, devices)}) > 1:
         yield (
             f"warning: {join_names(devices)} all get the folder {host.data} on {host.name}. To "

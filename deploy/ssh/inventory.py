@@ -198,7 +198,9 @@ class HostInventory(ConfigSection):
             for k, node in enumerate(host.nodes)
         ]
         configs = cast(Sequence[Config], info.context)
-        known = dict.fromkeys(name for one in configs for name in (*one.tree.names, *one.hosts))
+        known = dict.fromkeys(
+            name for config in configs for name in (*config.tree.names, *config.hosts)
+        )
         if configs:
             check_names_known("node", placed, [*known])
         for config in configs:

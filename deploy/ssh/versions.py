@@ -86,7 +86,9 @@ class HostVersions:
 
     def describe(self, requirements: Sequence[str], tested: str) -> Iterator[str]:
         """Yield lines with the requirements' versions, and those that differ from `tested`."""
-        named = {canonicalize_name(one.name) for one in parse_requirements(requirements)}
+        named = {
+            canonicalize_name(requirement.name) for requirement in parse_requirements(requirements)
+        }
         platforms_by_text: dict[str, list[str]] = {}
         for platform, versions in self.pins.items():
             usual = parse_pins(tested, platform.split()[0])

@@ -48,7 +48,7 @@ def check_tree_unchanged(
         for verb, names in (
             ("gained", [name for name in parents if name not in former_parents]),
             ("lost", [name for name in former_parents if name not in parents]),
-            ("moved", [one for one, at in parents.items() if former_parents.get(one, at) != at]),
+            ("moved", [name for name, at in parents.items() if former_parents.get(name, at) != at]),
         )
         if names
     ]

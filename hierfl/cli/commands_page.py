@@ -64,7 +64,9 @@ def _describe_command(path: str, command: click.Command) -> Iterator[str]:
     yield from (" ".join(text.split()[1:]) for text in examples)
     yield "```"
 
-    parameters = [one for one in command.params if not getattr(one, "hidden", False)]
+    parameters = [
+        parameter for parameter in command.params if not getattr(parameter, "hidden", False)
+    ]
     if parameters:
         yield ""
     for parameter in parameters:
@@ -88,7 +90,7 @@ def _describe_parameter(parameter: click.Parameter) -> str:
     """Return a parameter's help in one line, with an argument's choices and the default."""
     sentences = (getattr(parameter, "help", None) or "").split()
     if isinstance(parameter, click.Argument) and isinstance(parameter.type, click.Choice):
-        sentences.append(f"One of {', '.join(f'`{one}`' for one in parameter.type.choices)}.")
+        sentences.append(f"One of {', '.join(f'`{choice}`' for choice in parameter.type.choices)}.")
     default = parameter.default
     if isinstance(parameter, click.Option) and parameter.required:
         sentences.append("Required.")

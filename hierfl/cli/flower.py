@@ -359,9 +359,18 @@ def edge(
     strategy = None if edge_strategy is None else load_edge_strategy(edge_strategy, STRATEGY_OPTION)
     settings = EdgeSettings(edge_rounds, strategy, min_clients, round_timeout)
     power = PowerSettings(meter, watts)
-    each = EachClientSettings(one_bit, exact_arrays, nodes_csv, compress) if each_client else None
+    each_client_settings = (
+        EachClientSettings(one_bit, exact_arrays, nodes_csv, compress) if each_client else None
+    )
     run_script_edge(
-        listen, server, root_certificates, pair, settings, stays=stay, power=power, each_client=each
+        listen,
+        server,
+        root_certificates,
+        pair,
+        settings,
+        stays=stay,
+        power=power,
+        each_client=each_client_settings,
     )
 
 

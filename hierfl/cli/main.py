@@ -154,8 +154,8 @@ PANEL_BY_COMMAND: dict[Callable[..., None], str] = {
     experiments.plan: MACHINES_PANEL,
     experiments.loadtest: MACHINES_PANEL,
 }
-for each, panel in PANEL_BY_COMMAND.items():
-    app.command(each.__name__.rstrip("_"), rich_help_panel=panel)(each)
+for command_function, panel in PANEL_BY_COMMAND.items():
+    app.command(command_function.__name__.rstrip("_"), rich_help_panel=panel)(command_function)
 # `hierfl deploy TOPOLOGY` is a command itself, so its actions cannot be the commands of a group.
 for action, function in deployments.COMMAND_BY_ACTION.items():
     app.command(f"deploy {action}", rich_help_panel=MACHINES_PANEL)(function)
@@ -378,7 +378,9 @@ def _hide_argument_secrets(argument: str) -> str:
 
 
 def _has_set_option(context: click.Context | None) -> bool:
-    return context is not None and any("--set" in each.opts for each in context.command.params)
+    return context is not None and any(
+        "--set" in parameter.opts for parameter in context.command.params
+    )
 
 
 def _find_option_value(option: str, arguments: Sequence[str]) -> str:

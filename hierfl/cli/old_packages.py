@@ -38,7 +38,9 @@ def find_old_packages(names: Container[str] | None = None) -> dict[Requirement, 
             installed = Version(version(requirement.name) or "")
         except (PackageNotFoundError, InvalidVersion):  # PyTorch is optional; flwr may be nightly
             continue
-        minima = [Version(one.version) for one in requirement.specifier if one.operator == ">="]
+        minima = [
+            Version(clause.version) for clause in requirement.specifier if clause.operator == ">="
+        ]
         if any(Version(installed.base_version) < minimum for minimum in minima):
             found[requirement] = installed
     return found

@@ -70,17 +70,19 @@ class PortReservations(ExitStack):
         for (other_host, taken), other in self._claimed.items():
             if port == taken and any(_has_address_conflict(ip, other_host) for ip in resolved):
                 raise ConfigError(key, f"{address} is also that of {other}", "Give another port.")
-        self._claimed |= {(one, port): f"{key} ({address})" for one in resolved}
+        self._claimed |= {(ip, port): f"{key} ({address})" for ip in resolved}
 
 
-def _has_address_conflict(one: IPv4Address | IPv6Address, other: IPv4Address | IPv6Address) -> bool:
+def _has_address_conflict(
+    first: IPv4Address | IPv6Address, second: IPv4Address | IPv6Address
+) -> bool:
     """Return whether two servers at these IP addresses would conflict on the same port."""
-    if one == other:
+    if first == second:
         return True
     # A wildcard covers all addresses of its version, and `::` covers IPv4 too.
     return any(
         every.is_unspecified and (every.version == 6 or single.version == 4)
-        for every, single in ((one, other), (other, one))
+        for every, single in ((first, second), (second, first))
     )
 
 

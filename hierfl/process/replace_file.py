@@ -141,11 +141,11 @@ def _get_former_path(folder: Path) -> Path:
     return folder.with_name(f"{folder.name}.former")
 
 
-def _exchange_paths(one: Path, other: Path) -> bool:
+def _exchange_paths(first: Path, second: Path) -> bool:
     """Swap two paths in one step; return False if one is missing, or the system cannot do it."""
     rename = getattr(ctypes.CDLL(None), "renameat2", None) if sys.platform == "linux" else None
     return rename is not None and not rename(
-        _AT_FDCWD, bytes(one), _AT_FDCWD, bytes(other), _RENAME_EXCHANGE
+        _AT_FDCWD, bytes(first), _AT_FDCWD, bytes(second), _RENAME_EXCHANGE
     )
 
 

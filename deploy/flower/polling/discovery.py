@@ -70,7 +70,9 @@ class DiscoveredChildren:
         )
         self.node_ids: dict[str, int] = {}
         self.subtrees: dict[str, Subtree | None] = {}
-        for node_id, identity in sorted(identities.items(), key=lambda item: item[1]["name"]):
+        for node_id, identity in sorted(
+            identities.items(), key=lambda id_and_identity: id_and_identity[1]["name"]
+        ):
             if (name := identity["name"]) in self.node_ids:
                 raise RunFailed(
                     f"two nodes are called {name}", "Give each SuperNode a name of its own."
@@ -100,7 +102,9 @@ class DiscoveredChildren:
         ]
         config = read_config(config_yaml)
         replies = query_all_nodes(self._grid, messages, config.quorum.round_timeout)
-        facts = {name: Facts.from_bytes(replies[one]) for name, one in self.node_ids.items()}
+        facts = {
+            name: Facts.from_bytes(replies[node_id]) for name, node_id in self.node_ids.items()
+        }
         for warning in describe_mismatched_nodes(config, facts):
             print(f"warning: {warning}", flush=True)  # Flower shows what a ServerApp prints
         return facts

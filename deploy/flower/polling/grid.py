@@ -116,7 +116,9 @@ class TunnelGrid(StreamlessGrid):
             while self._needs_polling():
                 # Other threads append meanwhile; `popleft` is atomic, so no lock is needed.
                 waiting = [self._outbox.popleft() for _ in range(len(self._outbox))]
-                self._in_flight.send([(one, self._make_flower_message(one[0])) for one in waiting])
+                self._in_flight.send(
+                    [(queued, self._make_flower_message(queued[0])) for queued in waiting]
+                )
                 for (request, failures), reply in self._in_flight.pull_replies():
                     if not request.over and self._closed_at is None:
                         self._process_flower_reply(request, failures, reply)

@@ -78,7 +78,7 @@ class TrialData:
             folders += [parent / source.name, source.get_torchvision_folder(parent)]
         files = dataset_sources.IDX_STEMS if source.is_idx else _CIFAR_FILES
         self._has_dataset[host.name][key] = machine.has_files(
-            files, [one.as_posix() for one in folders]
+            files, [folder.as_posix() for folder in folders]
         )
 
     def select_sources(self, config: Config, host: InventoryHost) -> DataSources | None:

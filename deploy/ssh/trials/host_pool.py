@@ -66,7 +66,7 @@ def require_all(results: Mapping[str, T | HierflError]) -> dict[str, T]:
     Raises:
         RunFailed: with the errors, if there are any; a ClaimLost if all are such.
     """
-    errors = {name: one for name, one in results.items() if isinstance(one, HierflError)}
+    errors = {name: result for name, result in results.items() if isinstance(result, HierflError)}
     if errors:
         lines = [f"{name}: {error.message}" for name, error in errors.items()]
         if len(lines) > 1:
@@ -74,7 +74,7 @@ def require_all(results: Mapping[str, T | HierflError]) -> dict[str, T]:
         are_lost = all(isinstance(error, ClaimLost) for error in errors.values())
         hint = next(iter(errors.values())).hint
         raise (ClaimLost if are_lost else RunFailed)("\n  ".join(lines), hint)
-    return {name: one for name, one in results.items() if not isinstance(one, HierflError)}
+    return {name: result for name, result in results.items() if not isinstance(result, HierflError)}
 
 
 def print_warning(*words: str) -> None:

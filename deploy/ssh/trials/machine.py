@@ -184,7 +184,7 @@ class TrialMachine:
         """Return the SHA-256 of each file in a folder, or `FOLDER_HASH`, by relative path."""
         output = BytesIO()
         self._receive_output(build_script_call("hash_files.sh", folder), output)
-        entries = (os.fsdecode(one).partition("  ./") for one in output.getvalue().split(b"\0"))
+        entries = (os.fsdecode(line).partition("  ./") for line in output.getvalue().split(b"\0"))
         return {path: digest for digest, _, path in entries if path}
 
     def write_data(self, folder: str, archive: bytes | Path, stale: Sequence[str] = ()) -> None:
@@ -238,7 +238,9 @@ class TrialMachine:
                 "RuntimeDirectoryPreserve=restart",
             ]
             command = ["systemd-run", "--quiet", "--collect", f"--unit={name}.service"]
-            command += [f"--property={one}" for one in settings if _is_supported(one, facts)]
+            command += [
+                f"--property={setting}" for setting in settings if _is_supported(setting, facts)
+            ]
             command += build_node_command(host, unit, folder)
             command += build_listening_options(config, unit.node, forwarded)
             starts.append(shlex.join(command))

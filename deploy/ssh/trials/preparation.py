@@ -52,7 +52,9 @@ class HostPreparation:
 
     def plan_data(self, config: Config, inventory: HostInventory) -> HostInventory:
         """Choose the data that `supply_hosts` copies; return the hosts as they read the copies."""
-        self._pool.run_on_hosts(inventory.hosts, lambda one: self._data.inspect_host(config, one))
+        self._pool.run_on_hosts(
+            inventory.hosts, lambda machine: self._data.inspect_host(config, machine)
+        )
         self._sources = {
             host.name: sources
             for host in inventory.hosts

@@ -47,7 +47,9 @@ class ReachabilityCheck:
             RunFailed: if an address cannot be used.
         """
         host = machine.host.name
-        parents = {address: one for _, one, address in self.routes if self._machines[one] == host}
+        parents = {
+            address: parent for _, parent, address in self.routes if self._machines[parent] == host
+        }
         if not parents:
             return
         lines = machine.probe_ports("listen", self._token, sorted(parents))
@@ -66,7 +68,9 @@ class ReachabilityCheck:
             RunFailed: if one does not answer.
         """
         host = machine.host.name
-        parents = {address: parent for one, parent, address in self.routes if one == host}
+        parents = {
+            address: parent for child_host, parent, address in self.routes if child_host == host
+        }
         if not parents:
             return
         if failed := machine.probe_ports("connect", self._token, sorted(parents))["failed"]:

@@ -253,7 +253,7 @@ class HostRunner:
 
     def _write_missing_run(self, config: Config, folder: Path) -> None:
         """Give a run that could not start a folder, if there will be a table that names it."""
-        has_results = any((one / RunFiles.SUMMARY).exists() for one in self._list_folders())
+        has_results = any((run / RunFiles.SUMMARY).exists() for run in self._list_folders())
         if has_results and not (folder / RunFiles.CONFIG).exists():
             with report_write_errors(folder):
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -287,9 +287,13 @@ class HostRunner:
         if lines := self._code_by_folder[folder].describe_other_files():
             self._tell_once("\n".join(map(escape_unprintable, lines)))
         facts = self._claim_hosts(trial)
-        known = {name: one.states for name, one in facts.items() if isinstance(one, MachineFacts)}
+        known = {
+            name: answer.states
+            for name, answer in facts.items()
+            if isinstance(answer, MachineFacts)
+        }
         states = known.get(trial.hub, frozenset())
-        is_complete = all("started" in one for one in known.values())
+        is_complete = all("started" in host_states for host_states in known.values())
         changed = describe_code_change(config, folder) if states else ""
         is_running = "running" in states and is_complete
         if "finished" in states or (is_running and not (changed and self._is_experiment)):
@@ -462,7 +466,9 @@ class HostRunner:
         monitor = TrialMonitor(
             trial.config, hosts, show_output, print_warning, trial.inventory.reconnect_timeout
         )
-        watch_trial(monitor, [(one, trial.locate_folder(one)) for one in machines], show_rounds)
+        watch_trial(
+            monitor, [(machine, trial.locate_folder(machine)) for machine in machines], show_rounds
+        )
         return monitor
 
     def _fetch_trial(self, trial: _Trial, monitor: TrialMonitor) -> None:
@@ -475,7 +481,9 @@ class HostRunner:
             }
             errors = self._pool.try_on_hosts(
                 trial.inventory.hosts,
-                lambda one: one.fetch(trial.locate_folder(one), archives[one.host.name]),
+                lambda machine: machine.fetch(
+                    trial.locate_folder(machine), archives[machine.host.name]
+                ),
             )
             if error := errors[trial.hub]:
                 hint = "Repeat the command to fetch the results."
@@ -515,7 +523,7 @@ class HostRunner:
     def _explain_failure(self, trial: _Trial, failure: TrialFailure) -> TrialFailed:
         """Return a trial's error with the machines' faults, which other nodes may notice first."""
         faults = self._pool.try_on_hosts(
-            trial.inventory.hosts, lambda one: one.find_fault(trial.locate_folder(one))
+            trial.inventory.hosts, lambda machine: machine.find_fault(trial.locate_folder(machine))
         )
         for host, fault in faults.items():
             if failure.is_outage or fault == failure.fault:
