@@ -191,31 +191,13 @@ def compare(
         algorithms = split_list(algorithms, "algorithms")
     if isinstance(partitions, str):
         partitions = split_list(partitions, "partitions")
-    seed_values = [seeds] if isinstance(seeds, int) else seeds
-    named_seeds = (
-        split_list(seed_values, "seeds")
-        if isinstance(seed_values, str)
-        else [*map(str, seed_values)]
-    )
+    named_seeds = _list_seeds(seeds)
     chosen = convert_to_topology(topology)
     place = "" if hosts is None else f"-{Path(hosts).stem}"
     folder = Path(out) if out is not None else Path("runs", f"compare-{chosen.config.name}{place}")
     runner = None if hosts is None else HostRunner(Path(hosts), folder, progress=progress)
     overrides = prepare_trial_place(folder, runner)
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ConfigError("out", f"{folder} cannot be created: {error.strerror}") from None
-    file = folder / "topology.yaml"
-    if file.exists() and not (
-        is_generated_config(file) or any(folder.glob(f"*/{RunFiles.CONFIG}"))
-    ):
-        raise ConfigError(
-            "out",
-            f"{file} was not written by hierfl, and would be overwritten",
-            "Choose a separate folder for the comparison.",
-        )
-    chosen.save(file)
+    file = _save_topology(chosen, folder)
     algorithm_names = [
         str(a) if isinstance(a, str) else get_import_reference(a, "algorithms") for a in algorithms
     ]
@@ -235,16 +217,56 @@ def compare(
     trials = exclude_other_code(trials)
     add_reference_rows(build_comparison_table(trials, target_value), trials).write(folder)
     write_comparison_plot(trials, folder / PLOT_FILE)
+    runs = _load_runs_by_name(trials, names_splits=partitions is not None)
+    losses = {trial.folder.name: text for trial in trials if (text := trial.describe_losses())}
+    warn_of_results([run for group in runs.values() for run in group if run.summary])
+    return Comparison(runs, collect_failures(trials), losses)
+
+
+def _list_seeds(seeds: str | int | Sequence[int]) -> list[str]:
+    """Return the seeds as texts, given one seed, several seeds, or a text with commas."""
+    if isinstance(seeds, str):
+        return split_list(seeds, "seeds")
+    if isinstance(seeds, int):
+        return [str(seeds)]
+    return [*map(str, seeds)]
+
+
+def _save_topology(topology: Topology, folder: Path) -> Path:
+    """Write topology.yaml into a comparison's folder, and return the path of that file.
+
+    Raises:
+        ConfigError: if the folder cannot be created, or has a topology.yaml that the user wrote.
+    """
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError("out", f"{folder} cannot be created: {error.strerror}") from None
+    file = folder / "topology.yaml"
+    if file.exists() and not (
+        is_generated_config(file) or any(folder.glob(f"*/{RunFiles.CONFIG}"))
+    ):
+        raise ConfigError(
+            "out",
+            f"{file} was not written by hierfl, and would be overwritten",
+            "Choose a separate folder for the comparison.",
+        )
+    topology.save(file)
+    return file
+
+
+def _load_runs_by_name(
+    trials: Sequence[ExperimentTrial], names_splits: bool
+) -> dict[str, list[Run]]:
+    """Return the runs of each algorithm or, with `names_splits`, of each algorithm and split."""
+    name = "{algorithm}, {split}" if names_splits else "{algorithm}"
     runs: dict[str, list[Run]] = {}
     for trial in trials:
-        name = "{algorithm}" if partitions is None else "{algorithm}, {split}"
         run = load_run(trial.folder)
         if trial.exclusion:
             run = replace(run, summary=None)
         runs.setdefault(name.format_map(trial.setting), []).append(run)
-    losses = {trial.folder.name: text for trial in trials if (text := trial.describe_losses())}
-    warn_of_results([run for group in runs.values() for run in group if run.summary])
-    return Comparison(runs, collect_failures(trials), losses)
+    return runs
 
 
 @freeze_user_code()  # for the references too

@@ -105,6 +105,66 @@ class ExperimentTable:
         return self.text
 
 
+@dataclass(frozen=True)
+class _TableRow:
+    """One row of an experiment's table, in each output format.
+
+    Attributes:
+        json_content: the row's entry in table.json.
+        records: the row's lines in table.csv; a comparison has a line for each split.
+        cells: the row's cells in the Markdown and LaTeX tables.
+    """
+
+    json_content: dict[str, Any]
+    records: list[dict[str, object]]
+    cells: list[str]
+
+
+@dataclass(frozen=True)
+class _ComparisonColumns:
+    """The choice of columns that all rows of a comparison share.
+
+    Attributes:
+        metric: the metric that the table shows.
+        default_metric: the accuracy or the loss, which table.json and table.csv always have.
+        splits: the value of `data.partition` of each split, by the split's name.
+        is_timed: whether there is a column of seconds.
+        target: the columns of `--target`; None without that option.
+        machines: the columns of `--hosts`; None without that option.
+    """
+
+    metric: str
+    default_metric: str
+    splits: Mapping[str, Mapping[str, Any]]
+    is_timed: bool
+    target: TargetColumns | None
+    machines: MachineColumns | None
+
+    @property
+    def keeps_partition(self) -> bool:
+        """Whether the topology's own `data.partition` is the only split."""
+        return [*self.splits] == [TOPOLOGY_SPLIT]
+
+
+@dataclass(frozen=True)
+class _SweepColumns:
+    """The choice of columns that all rows of a sweep share.
+
+    Attributes:
+        varied: the keys of the topology that have several values, apart from the seed.
+        has_accuracy: whether there is a column of accuracies.
+        extra: the names of further metrics; see `_list_extra_columns`.
+        target: the columns of `--target`; None without that option.
+        machines: the columns of `--hosts`; None without that option.
+    """
+
+    varied: Sequence[str]
+    has_accuracy: bool
+    extra: Sequence[str]
+    target: TargetColumns | None
+    machines: MachineColumns | None
+
+
 def build_comparison_table(
     trials: Sequence[ExperimentTrial], target: float | None = None
 ) -> ExperimentTable:
@@ -125,74 +185,18 @@ def build_comparison_table(
     seeds = list_setting_values(trials, SEED)
     failed = collect_failures(trials)
     splits = {trial.setting["split"]: dump_partition(trial.config) for trial in trials}
-    algorithms: dict[str, dict[str, Any]] = {}
-    records = []
-    rows = []
-    timed = has_comparable_times(trials)
-    target_columns = _make_target_columns(trials, target)
-    machine_columns = MachineColumns.from_trials(trials)
-    for name in list_setting_values(trials, "algorithm"):
-        algorithm_trials = filter_trials(trials, algorithm=name)
-        cells = {
-            key: {
-                split: summarize_final_metric(filter_trials(algorithm_trials, split=split), key)
-                for split in splits
-            }
-            for key in dict.fromkeys([default_metric, metric])
-        }
-        settings = {
-            "lr": _find_max_learning_rate(algorithm_trials[0]),
-            "rounds": algorithm_trials[0].config.algorithm.rounds,
-        }
-        steps = algorithm_trials[0].config.steps_after(1)
-        summaries = [end for trial in algorithm_trials if (end := trial.read_summary())]
-        sent = {
-            "bits_up": compute_mean([*map(compute_uplink_bits, summaries)]),
-            "bytes": compute_mean([*map(compute_bytes_per_device, summaries)]),
-            **({"wall_s": compute_mean([end["wall_s"] for end in summaries])} if timed else {}),
-        }
-        algorithms[name] = {**settings, "round_steps": steps, **sent}
-        algorithms[name] |= {get_metric_key(key): cell for key, cell in cells.items()}
-        if machine_columns:
-            algorithms[name] |= machine_columns.measure_costs(algorithm_trials)
-        target_cells = []
-        for split, cell in cells[default_metric].items():
-            records.append(
-                {
-                    "algorithm": name,
-                    "split": split,
-                    default_metric: cell["mean"],
-                    "std": cell["std"],
-                    **settings,
-                    **sent,
-                }
-            )
-            if metric != default_metric:
-                other = cells[metric][split]
-                records[-1].update(
-                    {get_metric_key(metric): other["mean"], f"{metric}_std": other["std"]}
-                )
-            split_trials = filter_trials(algorithm_trials, split=split)
-            if machine_columns:
-                records[-1].update(machine_columns.measure_costs(split_trials))
-            if target_columns:
-                costs = target_columns.measure_costs(split_trials)
-                algorithms[name].setdefault("to_target", {})[split] = costs
-                records[-1].update(costs)
-                target_cells += target_columns.format_cells(costs, len(split_trials))
-        rows.append(
-            [
-                CodeCell(name),
-                format_number(settings["lr"], 6),
-                f"{settings['rounds']} x {steps}",
-                *(format_mean_and_std(cell, metric) for cell in cells[metric].values()),
-                format_number(sent["bits_up"], 3),
-                format_megabytes(sent["bytes"]),
-                *([format_number(sent["wall_s"], 5)] if timed else []),
-                *(machine_columns.format_cells(algorithm_trials) if machine_columns else []),
-                *target_cells,
-            ]
-        )
+    columns = _ComparisonColumns(
+        metric,
+        default_metric,
+        splits,
+        is_timed=has_comparable_times(trials),
+        target=_make_target_columns(trials, target),
+        machines=MachineColumns.from_trials(trials),
+    )
+    rows = {
+        name: _build_algorithm_row(name, filter_trials(trials, algorithm=name), columns)
+        for name in list_setting_values(trials, "algorithm")
+    }
     json_content = {
         "name": config.name,
         "dataset": str(config.data.dataset),
@@ -200,36 +204,127 @@ def build_comparison_table(
         **{key: first[key] for key in ("model", "parameters", "edges", "devices")},
         "seeds": [int(seed) for seed in seeds],
         "splits": splits,
-        "algorithms": algorithms,
+        "algorithms": {name: row.json_content for name, row in rows.items()},
         "failed": failed,
     }
-    keeps_partition = [*splits] == [TOPOLOGY_SPLIT]
-    splits_text = "; ".join(f"{name}: {format_partition(how)}" for name, how in splits.items())
     notes = [
         f"{first['model']} (d = {first['parameters']:,}) on {config.data.dataset}; "
         f"{format_count(first['edges'], 'edge')}, {format_count(first['devices'], 'device')}.",
         _format_metric_note(metric, config, seeds),
-        f"Partition: {format_partition(splits[TOPOLOGY_SPLIT])}."
-        if keeps_partition
-        else f"Splits: {splits_text}.",
+        *_list_comparison_notes(trials, columns),
+    ]
+    header = _build_comparison_header(columns)
+    records = [record for row in rows.values() for record in row.records]
+    cells = [row.cells for row in rows.values()]
+    return ExperimentTable(json_content, records, notes, header, cells, failed)
+
+
+def _build_algorithm_row(
+    name: str, trials: Sequence[ExperimentTrial], columns: _ComparisonColumns
+) -> _TableRow:
+    """Return a comparison's row for one algorithm, given the trials of that algorithm."""
+    metric = columns.metric
+    default_metric = columns.default_metric
+    trials_by_split = {split: filter_trials(trials, split=split) for split in columns.splits}
+    scores = {
+        key: {split: summarize_final_metric(seeds, key) for split, seeds in trials_by_split.items()}
+        for key in dict.fromkeys([default_metric, metric])
+    }
+    settings = {
+        "lr": _find_max_learning_rate(trials[0]),
+        "rounds": trials[0].config.algorithm.rounds,
+    }
+    steps = trials[0].config.steps_after(1)
+    sent = _compute_mean_traffic(trials, columns.is_timed)
+    json_content: dict[str, Any] = {**settings, "round_steps": steps, **sent}
+    json_content |= {get_metric_key(key): by_split for key, by_split in scores.items()}
+    if columns.machines:
+        json_content |= columns.machines.measure_costs(trials)
+    records = []
+    target_cells = []
+    for split, split_trials in trials_by_split.items():
+        score = scores[default_metric][split]
+        record: dict[str, object] = {
+            "algorithm": name,
+            "split": split,
+            default_metric: score["mean"],
+            "std": score["std"],
+            **settings,
+            **sent,
+        }
+        if metric != default_metric:
+            record[get_metric_key(metric)] = scores[metric][split]["mean"]
+            record[f"{metric}_std"] = scores[metric][split]["std"]
+        if columns.machines:
+            record.update(columns.machines.measure_costs(split_trials))
+        if columns.target:
+            costs = columns.target.measure_costs(split_trials)
+            json_content.setdefault("to_target", {})[split] = costs
+            record.update(costs)
+            target_cells += columns.target.format_cells(costs, len(split_trials))
+        records.append(record)
+    cells = [
+        CodeCell(name),
+        format_number(settings["lr"], 6),
+        f"{settings['rounds']} x {steps}",
+        *(format_mean_and_std(score, metric) for score in scores[metric].values()),
+        format_number(sent["bits_up"], 3),
+        format_megabytes(sent["bytes"]),
+        *([format_number(sent["wall_s"], 5)] if columns.is_timed else []),
+        *(columns.machines.format_cells(trials) if columns.machines else []),
+        *target_cells,
+    ]
+    return _TableRow(json_content, records, cells)
+
+
+def _compute_mean_traffic(
+    trials: Sequence[ExperimentTrial], is_timed: bool
+) -> dict[str, float | None]:
+    """Return the finished trials' mean `bits_up` and `bytes` and, if `is_timed`, `wall_s`."""
+    summaries = [summary for trial in trials if (summary := trial.read_summary())]
+    means = {
+        "bits_up": compute_mean([*map(compute_uplink_bits, summaries)]),
+        "bytes": compute_mean([*map(compute_bytes_per_device, summaries)]),
+    }
+    if is_timed:
+        means["wall_s"] = compute_mean([summary["wall_s"] for summary in summaries])
+    return means
+
+
+def _list_comparison_notes(
+    trials: Sequence[ExperimentTrial], columns: _ComparisonColumns
+) -> list[str]:
+    """Return the notes that explain a comparison's columns, and what limits the comparison."""
+    splits = columns.splits
+    if columns.keeps_partition:
+        splits_note = f"Partition: {format_partition(splits[TOPOLOGY_SPLIT])}."
+    else:
+        splits_text = "; ".join(f"{name}: {format_partition(how)}" for name, how in splits.items())
+        splits_note = f"Splits: {splits_text}."
+    return [
+        splits_note,
         "Rounds: number of rounds x steps per round.",
         "Bits up: payload from a device to its edge, per coordinate and step.",
         MEGABYTES_NOTE,
-        *[MEASURED_SECONDS_NOTE if machine_columns else SECONDS_NOTE] * timed,
+        *[MEASURED_SECONDS_NOTE if columns.machines else SECONDS_NOTE] * columns.is_timed,
         *describe_untuned_rates(trials),
         *describe_limited_weights(trials),
         *describe_code_versions(trials),
-        *(machine_columns.notes if machine_columns else []),
+        *(columns.machines.notes if columns.machines else []),
+        *([columns.target.note] if columns.target else []),
     ]
-    scores = [metric] if keeps_partition else [*splits]
-    header = [*SETTING_COLUMNS, *scores, "bits up", "MB", *["seconds"] * timed]
-    header += machine_columns.header.values() if machine_columns else ()
-    if target_columns:
-        notes.append(target_columns.note)
-        for split in splits:
-            suffix = f" ({split})" if len(splits) > 1 else ""
-            header += [name + suffix for name in target_columns.header]
-    return ExperimentTable(json_content, records, notes, header, rows, failed)
+
+
+def _build_comparison_header(columns: _ComparisonColumns) -> list[str]:
+    scores = [columns.metric] if columns.keeps_partition else [*columns.splits]
+    header = [*SETTING_COLUMNS, *scores, "bits up", "MB", *["seconds"] * columns.is_timed]
+    if columns.machines:
+        header += columns.machines.header.values()
+    if columns.target:
+        for split in columns.splits:
+            suffix = f" ({split})" if len(columns.splits) > 1 else ""
+            header += [name + suffix for name in columns.target.header]
+    return header
 
 
 def build_sweep_table(
@@ -244,95 +339,117 @@ def build_sweep_table(
     the reason for each failed run, by folder name. With a `target`, `to_target` has the result of
     `TargetColumns.measure_costs`.
     """
-    config = trials[0].config
     keys = [key for key in trials[0].setting if key != SEED]
-    varied = [key for key in keys if len(list_setting_values(trials, key)) > 1]
-    same = [f"{key}={trials[0].setting[key]}" for key in keys if key not in varied]
-    has_accuracy = any(ACCURACY in trial.read_summary() for trial in trials)
-    extra_columns = _list_extra_columns(trials)
-    target_columns = _make_target_columns(trials, target)
-    machine_columns = MachineColumns.from_trials(trials)
+    columns = _SweepColumns(
+        varied=[key for key in keys if len(list_setting_values(trials, key)) > 1],
+        has_accuracy=any(ACCURACY in trial.read_summary() for trial in trials),
+        extra=_list_extra_columns(trials),
+        target=_make_target_columns(trials, target),
+        machines=MachineColumns.from_trials(trials),
+    )
     groups: dict[tuple[str, ...], list[ExperimentTrial]] = {}
     for trial in trials:
         groups.setdefault(tuple(trial.setting[key] for key in keys), []).append(trial)
-    json_content = []
-    records = []
-    rows = []
-    for values, group in groups.items():
-        setting = dict(zip(keys, values, strict=True))
-        summaries = [trial.read_summary() for trial in group]
-        accuracy = summarize_final_metric(group, ACCURACY)
-        loss = compute_mean([end.get(LOSS) for end in summaries])
-        sent = compute_mean([compute_bytes_per_device(end) if end else None for end in summaries])
-        extra_means = {
-            get_metric_key(name): summarize_final_metric(group, name)["mean"]
-            for name in extra_columns
-        }
-        json_content.append(
-            {
-                "setting": setting,
-                ACCURACY: accuracy if has_accuracy else None,
-                LOSS: loss,
-                **extra_means,
-                "bytes": sent,
-                "runs": [trial.folder.name for trial in group],
-                "failed": collect_failures(group),
-            }
-        )
-        records.append(
-            {
-                **setting,
-                ACCURACY: accuracy["mean"],
-                "std": accuracy["std"],
-                LOSS: loss,
-                **extra_means,
-                "bytes": sent,
-            }
-        )
-        rows.append(
-            [
-                *(setting[key] for key in varied),
-                *([format_mean_and_std(accuracy, ACCURACY)] if has_accuracy else []),
-                format_number(loss),
-                *(
-                    format_mean_and_std({"mean": one, "std": None}, name)
-                    for name, one in extra_means.items()
-                ),
-                format_megabytes(sent),
-            ]
-        )
-        if machine_columns:
-            costs = machine_columns.measure_costs(group)
-            json_content[-1].update(costs)
-            records[-1].update(costs)
-            rows[-1] += machine_columns.format_cells(group)
-        if target_columns:
-            costs = target_columns.measure_costs(group)
-            json_content[-1]["to_target"] = costs
-            records[-1].update(costs)
-            rows[-1] += target_columns.format_cells(costs, len(group))
-    seeds = list_setting_values(trials, SEED) or [str(config.seed)]
-    clock = "measured" if machine_columns else "simulated"
-    notes = [
-        f"{config.name}: {format_count(len(groups), 'setting')}."
-        + (
-            ""
-            if config.app
-            else f" {_format_metric_note(ACCURACY if has_accuracy else LOSS, config, seeds)}"
+    rows = [
+        _build_setting_row(dict(zip(keys, values, strict=True)), group, columns)
+        for values, group in groups.items()
+    ]
+    return ExperimentTable(
+        json_content=[row.json_content for row in rows],
+        records=[record for row in rows for record in row.records],
+        notes=_list_sweep_notes(trials, len(rows), columns),
+        header=_build_sweep_header(columns),
+        rows=[row.cells for row in rows],
+        failed=collect_failures(trials),
+    )
+
+
+def _build_setting_row(
+    setting: Mapping[str, str], trials: Sequence[ExperimentTrial], columns: _SweepColumns
+) -> _TableRow:
+    """Return a sweep's row for one setting, given the setting's trial for each seed."""
+    summaries = [trial.read_summary() for trial in trials]
+    accuracy = summarize_final_metric(trials, ACCURACY)
+    loss = compute_mean([end.get(LOSS) for end in summaries])
+    sent = compute_mean([compute_bytes_per_device(end) if end else None for end in summaries])
+    extra_means = {
+        get_metric_key(name): summarize_final_metric(trials, name)["mean"] for name in columns.extra
+    }
+    json_content: dict[str, Any] = {
+        "setting": setting,
+        ACCURACY: accuracy if columns.has_accuracy else None,
+        LOSS: loss,
+        **extra_means,
+        "bytes": sent,
+        "runs": [trial.folder.name for trial in trials],
+        "failed": collect_failures(trials),
+    }
+    record: dict[str, object] = {
+        **setting,
+        ACCURACY: accuracy["mean"],
+        "std": accuracy["std"],
+        LOSS: loss,
+        **extra_means,
+        "bytes": sent,
+    }
+    cells = [
+        *(setting[key] for key in columns.varied),
+        *([format_mean_and_std(accuracy, ACCURACY)] if columns.has_accuracy else []),
+        format_number(loss),
+        *(
+            format_mean_and_std({"mean": mean, "std": None}, name)
+            for name, mean in extra_means.items()
         ),
+        format_megabytes(sent),
+    ]
+    if columns.machines:
+        costs = columns.machines.measure_costs(trials)
+        json_content.update(costs)
+        record.update(costs)
+        cells += columns.machines.format_cells(trials)
+    if columns.target:
+        costs = columns.target.measure_costs(trials)
+        json_content["to_target"] = costs
+        record.update(costs)
+        cells += columns.target.format_cells(costs, len(trials))
+    return _TableRow(json_content, [record], cells)
+
+
+def _list_sweep_notes(
+    trials: Sequence[ExperimentTrial], setting_count: int, columns: _SweepColumns
+) -> list[str]:
+    """Return the lines above a sweep's table."""
+    config = trials[0].config
+    same = [
+        f"{key}={value}"
+        for key, value in trials[0].setting.items()
+        if key not in (SEED, *columns.varied)
+    ]
+    title = f"{config.name}: {format_count(setting_count, 'setting')}."
+    if not config.app:
+        seeds = list_setting_values(trials, SEED) or [str(config.seed)]
+        metric = ACCURACY if columns.has_accuracy else LOSS
+        title += f" {_format_metric_note(metric, config, seeds)}"
+    clock = "measured" if columns.machines else "simulated"
+    return [
+        title,
         *([f"All with {', '.join(same)}."] if same else []),
         MEGABYTES_NOTE,
-        *[f"wall_s: the {clock} seconds of a run."] * ("wall_s" in extra_columns),
+        *[f"wall_s: the {clock} seconds of a run."] * ("wall_s" in columns.extra),
         *describe_limited_weights(trials),
         *describe_code_versions(trials),
-        *(machine_columns.notes if machine_columns else []),
+        *(columns.machines.notes if columns.machines else []),
+        *([columns.target.note] if columns.target else []),
     ]
-    header = [*varied, *([ACCURACY] if has_accuracy else []), LOSS, *extra_columns, "MB"]
-    header += machine_columns.header.values() if machine_columns else ()
-    if target_columns:
-        notes.append(target_columns.note)
-        header += target_columns.header
-    return ExperimentTable(json_content, records, notes, header, rows, collect_failures(trials))
+
+
+def _build_sweep_header(columns: _SweepColumns) -> list[str]:
+    header = [*columns.varied, *[ACCURACY] * columns.has_accuracy, LOSS, *columns.extra, "MB"]
+    if columns.machines:
+        header += columns.machines.header.values()
+    if columns.target:
+        header += columns.target.header
+    return header
 
 
 def has_comparable_times(trials: Sequence[ExperimentTrial]) -> bool:
