@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from hierfl.config import Config
+from hierfl.config.tree import InnerNode
 from hierfl.numerics.client_sampling import count_participants
 from hierfl.planning.ballot_sums import count_masked_ballot_bytes
 from hierfl.planning.plan import RunPlan, count_exact_bases
@@ -109,167 +111,218 @@ def forecast_traffic(
         clusters: the number of devices of each edge; None: as in the configuration.
         masked_metrics: the size of that result in a secure sum; 0: the same.
     """
-    sizes = plan.sizes
-    d = plan.algorithm.layout.d
-    rounds = config.algorithm.rounds
-    steps = config.algorithm.edge_steps
-    late_joiners = config.tree.later
-    inner = [
-        entry for entry in config.tree.inner if not clusters and entry.node.name not in late_joiners
-    ]
-    regions = [(entry, rounds * entry.rounds) for entry in inner if entry.node.edges]
-    region_rounds = sum(node_rounds for _, node_rounds in regions)
-    parents = {entry.parent for entry in inner if entry.node.devices}
-    # Regions receive what their parent sends to edges, too:
-    edge_parent_region_rounds = sum(
-        node_rounds for entry, node_rounds in regions if entry.parent in parents
+    forecaster = _PayloadForecaster(config, plan, clusters, metrics, masked_metrics)
+    payloads = (
+        *forecaster.list_device_payloads(),
+        *forecaster.list_edge_payloads(),
+        *forecaster.list_region_payloads(),
     )
-    corrected_region_rounds = region_rounds if plan.region_drift else edge_parent_region_rounds
-    control_bytes = plan.region_drift.size if plan.region_drift else 0
-    # Below a region with several rounds, a change does not lead exactly to the cloud's base.
-    rounded = [entry.node for entry in inner if entry.rounds > 1]
-    rounded_nodes = {
-        "device_down": sum(len({*node.devices} - late_joiners) for node in rounded),
-        "edge_down": sum(not node.edges for node in rounded),
-        "region_down": sum(bool(node.edges) for node in rounded),
-    }
-    cluster_sizes_and_rounds = [
+    sent = tuple(payload for payload in payloads if payload.count)
+    is_paced = config.algorithm.round_time is not None
+    return TrafficForecast(plan.algorithm.layout.d, sent, is_paced)
+
+
+class _ClusterSize(NamedTuple):
+    """The numbers that determine the traffic of an edge and its devices.
+
+    Attributes:
+        devices: the number of the edge's devices.
+        voters: the number of devices that are drawn to vote in a round.
+        rounds: the number of the edge's rounds in the whole run.
+    """
+
+    devices: int
+    voters: int
+    rounds: int
+
+
+def _measure_clusters(
+    config: Config,
+    inner: Sequence[InnerNode],
+    late_joiners: frozenset[str],
+    device_counts: Sequence[int],
+) -> list[_ClusterSize]:
+    """Return the sizes of the edges among `inner`, and of edges with the given device counts."""
+    rounds = config.algorithm.rounds
+    sizes_and_rounds = [
         (len({*entry.node.devices} - late_joiners), rounds * entry.rounds)
         for entry in inner
         if entry.node.devices
     ]
-    cluster_sizes_and_rounds += [(size, rounds) for size in clusters or ()]
-    edges = len(cluster_sizes_and_rounds)
-    devices = sum(size for size, _ in cluster_sizes_and_rounds)
-    # Sums over the rounds of each edge:
-    edge_rounds = sum(node_rounds for _, node_rounds in cluster_sizes_and_rounds)
-    device_rounds = sum(size * node_rounds for size, node_rounds in cluster_sizes_and_rounds)
+    sizes_and_rounds += [(size, rounds) for size in device_counts]
     share = config.algorithm.participation
-    ballots = [
-        (count_participants(share, size), node_rounds)
-        for size, node_rounds in cluster_sizes_and_rounds
+    return [
+        _ClusterSize(size, count_participants(share, size), edge_rounds)
+        for size, edge_rounds in sizes_and_rounds
     ]
-    participants = sum(count * node_rounds for count, node_rounds in ballots)
-    model_bytes = 4 * d
-    buffer_bytes = sizes.buffers
-    first_base_bytes = buffer_bytes if config.start_from is None else sizes.whole_model
-    # The number of payloads by their size:
-    decisions = Counter[int]()
-    reports = Counter[int]()
-    region_reports = Counter[int]()
-    votes = Counter[int]()
-    for count, node_rounds in ballots:
-        size = (
-            count_masked_ballot_bytes(plan.algorithm, count) if config.is_masked else sizes.ballot
-        )
-        votes[size] += steps * count * node_rounds
-        decisions[plan.algorithm.decision_size(count)] += (steps - 1) * count * node_rounds
-        reports[plan.algorithm.report_size(count) + buffer_bytes] += node_rounds
-    for entry, node_rounds in regions:
-        region_reports[plan.uplinks[entry.node.name].sizes().most + buffer_bytes] += node_rounds
 
-    evaluations = -(-rounds // config.evaluate.every)  # the last round is always evaluated
 
-    def make_evaluation_item(link: str, nodes: int) -> PayloadForecast:
-        is_masked = config.is_masked and link == "device_up"
-        size = (is_masked and masked_metrics) or metrics
-        return PayloadForecast(
-            link, "metrics", "evaluation", size, size, evaluations * nodes * bool(metrics)
-        )
+class _PayloadForecaster:
+    """Lists the payloads on the links of each tier; see `forecast_traffic` for the arguments.
 
-    def make_round_item(link: str, what: str, size: int, full: int, times: int) -> PayloadForecast:
-        return PayloadForecast(link, what, "round", size, full, times if size else 0)
+    The lists include payloads that the run never sends, with a count of 0.
+    """
 
-    def make_items_by_size(
-        link: str, what: str, per: str, full: int, times: Counter[int]
-    ) -> list[PayloadForecast]:
+    def __init__(
+        self,
+        config: Config,
+        plan: RunPlan,
+        clusters: Sequence[int] | None,
+        metrics: int,
+        masked_metrics: int,
+    ) -> None:
+        self._config = config
+        self._plan = plan
+        self._metrics_bytes = metrics
+        self._masked_metrics_bytes = masked_metrics
+        self._late_joiners = config.tree.later
+        self._inner = [
+            entry
+            for entry in config.tree.inner
+            if not clusters and entry.node.name not in self._late_joiners
+        ]
+        # Below a region with several rounds, a change does not lead exactly to the cloud's base.
+        self._rounded = [entry.node for entry in self._inner if entry.rounds > 1]
+        self._clusters = _measure_clusters(config, self._inner, self._late_joiners, clusters or ())
+        self._vector_bytes = 4 * plan.algorithm.layout.d
+        self._model_bytes = self._vector_bytes + plan.sizes.buffers
+
+    def list_device_payloads(self) -> list[PayloadForecast]:
+        """Return the payloads between devices and their edges."""
+        config = self._config
+        sizes = self._plan.sizes
+        vector = self._vector_bytes
+        devices = sum(cluster.devices for cluster in self._clusters)
+        device_rounds = sum(cluster.devices * cluster.rounds for cluster in self._clusters)
+        voter_rounds = sum(cluster.voters * cluster.rounds for cluster in self._clusters)
+        rounded = sum(len({*node.devices} - self._late_joiners) for node in self._rounded)
+        sent_buffers = sizes.buffers * (1 + config.is_masked)
+        first_base = sizes.buffers if config.start_from is None else sizes.whole_model
+        votes, decisions = self._count_step_payloads()
         return [
-            PayloadForecast(link, what, per, size, full, count) for size, count in times.items()
+            *_forecast_by_size("device_up", "ballot", "step", vector, votes),
+            _forecast_per_round("device_up", "scales", sizes.scales, sizes.scales, voter_rounds),
+            _forecast_per_round("device_up", "buffers", sent_buffers, sizes.buffers, voter_rounds),
+            _forecast_per_round("device_up", "opening", sizes.opening.device, vector, voter_rounds),
+            self._forecast_evaluations("device_up", devices),
+            _forecast_per_round(
+                "device_down", "opening", sizes.opening.answer, vector, voter_rounds
+            ),
+            *_forecast_by_size("device_down", "decision", "step but last", vector, decisions),
+            self._forecast_changes("device_down", device_rounds),
+            PayloadForecast(
+                "device_down", "model", "run", first_base, first_base, devices if first_base else 0
+            ),
+            self._forecast_exact_models("device_down", rounded),
         ]
 
-    def make_exact_model_item(link: str) -> PayloadForecast:
-        bases = count_exact_bases(config)
-        period = "run" if bases == 1 else "cloud round"
-        count = bases * rounded_nodes[link]
-        return PayloadForecast(link, "exact model", period, model_bytes, model_bytes, count)
+    def list_edge_payloads(self) -> list[PayloadForecast]:
+        """Return the payloads between edges and their parents."""
+        sizes = self._plan.sizes
+        vector = self._vector_bytes
+        model = self._model_bytes
+        edges = len(self._clusters)
+        edge_rounds = sum(cluster.rounds for cluster in self._clusters)
+        reports = Counter[int]()
+        for _, voters, rounds in self._clusters:
+            reports[self._plan.algorithm.report_size(voters) + sizes.buffers] += rounds
+        return [
+            *_forecast_by_size("edge_up", "report", "round", model, reports),
+            self._forecast_evaluations("edge_up", edges),
+            _forecast_per_round("edge_up", "opening", sizes.opening.edge, vector, edge_rounds),
+            _forecast_per_round("edge_down", "opening", sizes.opening.cloud, vector, edge_rounds),
+            _forecast_per_round("edge_down", "for edges", sizes.edges, vector, edge_rounds),
+            self._forecast_changes("edge_down", edge_rounds),
+            PayloadForecast("edge_down", "model", "run", sizes.whole_model, model, edges),
+            self._forecast_exact_models("edge_down", sum(not node.edges for node in self._rounded)),
+        ]
 
-    opening_lengths = sizes.opening
-    items = (
-        *make_items_by_size("device_up", "ballot", "step", model_bytes, votes),
-        make_round_item("device_up", "scales", sizes.scales, sizes.scales, participants),
-        make_round_item(
-            "device_up",
-            "buffers",
-            buffer_bytes * (1 + config.is_masked),
-            buffer_bytes,
-            participants,
-        ),
-        make_round_item("device_up", "opening", opening_lengths.device, model_bytes, participants),
-        make_evaluation_item("device_up", devices),
-        make_round_item(
-            "device_down", "opening", opening_lengths.answer, model_bytes, participants
-        ),
-        *make_items_by_size("device_down", "decision", "step but last", model_bytes, decisions),
-        PayloadForecast(
-            "device_down",
-            "change",
-            "round",
-            sizes.downlink,
-            model_bytes + buffer_bytes,
-            device_rounds,
-        ),
-        PayloadForecast(
-            "device_down",
-            "model",
-            "run",
-            first_base_bytes,
-            first_base_bytes,
-            devices if first_base_bytes else 0,
-        ),
-        make_exact_model_item("device_down"),
-        *make_items_by_size("edge_up", "report", "round", model_bytes + buffer_bytes, reports),
-        make_evaluation_item("edge_up", edges),
-        make_round_item("edge_up", "opening", opening_lengths.edge, model_bytes, edge_rounds),
-        make_round_item("edge_down", "opening", opening_lengths.cloud, model_bytes, edge_rounds),
-        make_round_item("edge_down", "for edges", sizes.edges, model_bytes, edge_rounds),
-        PayloadForecast(
-            "edge_down", "change", "round", sizes.downlink, model_bytes + buffer_bytes, edge_rounds
-        ),
-        PayloadForecast(
-            "edge_down", "model", "run", sizes.whole_model, model_bytes + buffer_bytes, edges
-        ),
-        make_exact_model_item("edge_down"),
-        *make_items_by_size(
-            "region_up", "report", "round", model_bytes + buffer_bytes, region_reports
-        ),
-        make_round_item("region_up", "correction", control_bytes, model_bytes, region_rounds),
-        make_evaluation_item("region_up", len(regions)),
-        make_round_item(
-            "region_down", "opening", opening_lengths.cloud, model_bytes, edge_parent_region_rounds
-        ),
-        make_round_item(
-            "region_down", "for edges", sizes.edges, model_bytes, corrected_region_rounds
-        ),
-        PayloadForecast(
-            "region_down",
-            "change",
-            "round",
-            sizes.downlink,
-            model_bytes + buffer_bytes,
-            region_rounds,
-        ),
-        PayloadForecast(
-            "region_down",
-            "model",
-            "run",
-            sizes.whole_model,
-            model_bytes + buffer_bytes,
-            len(regions),
-        ),
-        make_exact_model_item("region_down"),
-    )
-    is_paced = config.algorithm.round_time is not None
-    return TrafficForecast(d, tuple(item for item in items if item.count), is_paced)
+    def list_region_payloads(self) -> list[PayloadForecast]:
+        """Return the payloads between regions and their parents."""
+        plan = self._plan
+        sizes = plan.sizes
+        vector = self._vector_bytes
+        model = self._model_bytes
+        rounds = self._config.algorithm.rounds
+        regions = [entry for entry in self._inner if entry.node.edges]
+        region_rounds = sum(rounds * region.rounds for region in regions)
+        # A region beside an edge also receives what their common parent sends to its edges.
+        edge_parents = {entry.parent for entry in self._inner if entry.node.devices}
+        beside_edges = sum(
+            rounds * region.rounds for region in regions if region.parent in edge_parents
+        )
+        corrected_rounds = region_rounds if plan.region_drift else beside_edges
+        control_bytes = plan.region_drift.size if plan.region_drift else 0
+        rounded = sum(bool(node.edges) for node in self._rounded)
+        reports = Counter[int]()
+        for region in regions:
+            size = plan.uplinks[region.node.name].sizes().most + sizes.buffers
+            reports[size] += rounds * region.rounds
+        return [
+            *_forecast_by_size("region_up", "report", "round", model, reports),
+            _forecast_per_round("region_up", "correction", control_bytes, vector, region_rounds),
+            self._forecast_evaluations("region_up", len(regions)),
+            _forecast_per_round(
+                "region_down", "opening", sizes.opening.cloud, vector, beside_edges
+            ),
+            _forecast_per_round("region_down", "for edges", sizes.edges, vector, corrected_rounds),
+            self._forecast_changes("region_down", region_rounds),
+            PayloadForecast("region_down", "model", "run", sizes.whole_model, model, len(regions)),
+            self._forecast_exact_models("region_down", rounded),
+        ]
+
+    def _count_step_payloads(self) -> tuple[Counter[int], Counter[int]]:
+        """Return the number of the run's ballots, and the number of its decisions, by size."""
+        algorithm = self._plan.algorithm
+        steps = self._config.algorithm.edge_steps
+        votes = Counter[int]()
+        decisions = Counter[int]()
+        for _, voters, rounds in self._clusters:
+            size = self._plan.sizes.ballot
+            if self._config.is_masked:
+                size = count_masked_ballot_bytes(algorithm, voters)
+            votes[size] += steps * voters * rounds
+            decisions[algorithm.decision_size(voters)] += (steps - 1) * voters * rounds
+        return votes, decisions
+
+    def _forecast_evaluations(self, link: str, nodes: int) -> PayloadForecast:
+        """Return the results of evaluations that a number of nodes send over a link."""
+        config = self._config
+        # The last round is always evaluated, so the quotient is rounded up.
+        evaluations = -(-config.algorithm.rounds // config.evaluate.every)
+        is_masked = config.is_masked and link == "device_up"
+        size = (is_masked and self._masked_metrics_bytes) or self._metrics_bytes
+        count = evaluations * nodes * bool(self._metrics_bytes)
+        return PayloadForecast(link, "metrics", "evaluation", size, size, count)
+
+    def _forecast_changes(self, link: str, count: int) -> PayloadForecast:
+        """Return the changes of the global model that are sent down a link."""
+        size = self._plan.sizes.downlink
+        return PayloadForecast(link, "change", "round", size, self._model_bytes, count)
+
+    def _forecast_exact_models(self, link: str, nodes: int) -> PayloadForecast:
+        """Return the unrounded models that a number of nodes below regions receive."""
+        bases = count_exact_bases(self._config)
+        period = "run" if bases == 1 else "cloud round"
+        size = self._vector_bytes
+        return PayloadForecast(link, "exact model", period, size, size, bases * nodes)
+
+
+def _forecast_per_round(
+    link: str, kind: str, size: int, float32_bytes: int, count: int
+) -> PayloadForecast:
+    """Return a payload that is sent once in a round, unless its size is 0."""
+    return PayloadForecast(link, kind, "round", size, float32_bytes, count if size else 0)
+
+
+def _forecast_by_size(
+    link: str, kind: str, period: str, float32_bytes: int, counts_by_size: Counter[int]
+) -> list[PayloadForecast]:
+    """Return a forecast for each size of a payload whose size differs between the senders."""
+    return [
+        PayloadForecast(link, kind, period, size, float32_bytes, count)
+        for size, count in counts_by_size.items()
+    ]
 
 
 def format_compression_ratio(float32_bytes: int, sent_bytes: int) -> str:
