@@ -9,6 +9,7 @@ from typing import Any
 
 from hierfl.config.data_section import Dataset
 from hierfl.errors import ConfigError, DataError
+from hierfl.learning.data.readers.column_roles import ColumnRoles
 from hierfl.quoting import format_shell_command
 from hierfl.scaffold.detect import DetectedData
 from hierfl.scaffold.open_question import QUESTION_MARK
@@ -104,37 +105,16 @@ def build_reader_settings(
         return keys
     columns = data.columns
     left_out = dict(data.columns.excluded)
-    target = None
     is_forecast = bool(data.proposal.data.get("horizon"))
-    proposed = data.proposal.target if data.task == task else None
-    has_class_column = task == "classification" and "class_from" not in keys
-    if has_class_column and (target := proposed or columns.label):
-        classes = join_names(columns.classes.get(target, ()), 6)
-        notes.append(f"`{target}` is the label{', with the classes ' * bool(classes)}{classes}.")
-    elif task == "regression":
-        target = proposed or columns.regression_target
-        if not is_forecast:
-            notes.append(f"`{target}` is predicted from the other columns.")
-    elif columns.label:
-        left_out.setdefault(columns.label, "it is a label")
-    features = [name for name in columns.features if name not in (target, *left_out)]
-    if is_forecast and target:
-        features.insert(0, target)
+    target = _choose_target(data, task, left_out, notes)
+    features = _list_features(columns, target, left_out, is_forecast)
     if has_encoder:
         if words := [name for name in features if name in columns.categorical_columns]:
             keys["categories"] = words
         features += columns.text_columns
         left_out = {name: reason for name, reason in left_out.items() if name not in features}
     if not features or (task == "regression" and target is None):
-        reasons = ", ".join(f"{name} ({reason})" for name, reason in left_out.items())
-        hints = [f"Left out: {reasons}."] if reasons else []
-        if target:
-            option = format_shell_command("--forecast", target)
-            hints.append(f"To predict it from its own past, give {option} instead of --target.")
-        problem = (
-            f"there is no column to predict `{target}` from" if target else "no column is a feature"
-        )
-        raise DataError(f"{data.root}: {problem}", " ".join(hints) or None)
+        raise _make_missing_columns_error(data.root, target, left_out)
     if target:
         keys["target"] = target
         left_out.pop(target, None)
@@ -142,6 +122,56 @@ def build_reader_settings(
         keys["features"] = features
         notes += [f"`{name}` is left out: {reason}." for name, reason in left_out.items()]
     return keys
+
+
+def _choose_target(
+    data: DetectedData, task: str, left_out: dict[str, str], notes: list[str]
+) -> str | None:
+    """Return the column of a table that is predicted, or None; explain the choice in `notes`.
+
+    If the task does not predict the label column, that column is added to `left_out`, which has the
+    reason for each column that is no feature.
+    """
+    columns = data.columns
+    assert columns is not None
+    target = None
+    proposed = data.proposal.target if data.task == task else None
+    has_class_column = task == "classification" and "class_from" not in data.reader_settings
+    if has_class_column and (target := proposed or columns.label):
+        classes = join_names(columns.classes.get(target, ()), 6)
+        notes.append(f"`{target}` is the label{', with the classes ' * bool(classes)}{classes}.")
+    elif task == "regression":
+        target = proposed or columns.regression_target
+        if not data.proposal.data.get("horizon"):
+            notes.append(f"`{target}` is predicted from the other columns.")
+    elif columns.label:
+        left_out.setdefault(columns.label, "it is a label")
+    return target
+
+
+def _list_features(
+    columns: ColumnRoles, target: str | None, left_out: dict[str, str], is_forecast: bool
+) -> list[str]:
+    """Return the input columns; in a forecast, the target's own past is the first input."""
+    features = [name for name in columns.features if name not in (target, *left_out)]
+    if is_forecast and target:
+        features.insert(0, target)
+    return features
+
+
+def _make_missing_columns_error(
+    root: Path, target: str | None, left_out: dict[str, str]
+) -> DataError:
+    """Return the error for tables without a usable feature, or without a regression's target."""
+    reasons = ", ".join(f"{name} ({reason})" for name, reason in left_out.items())
+    hints = [f"Left out: {reasons}."] if reasons else []
+    if target:
+        option = format_shell_command("--forecast", target)
+        hints.append(f"To predict it from its own past, give {option} instead of --target.")
+    problem = (
+        f"there is no column to predict `{target}` from" if target else "no column is a feature"
+    )
+    return DataError(f"{root}: {problem}", " ".join(hints) or None)
 
 
 def choose_model(data: DetectedData | str, task: str) -> Any:

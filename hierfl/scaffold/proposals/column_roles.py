@@ -77,37 +77,13 @@ def classify_table_columns(
     A feature needs numbers in `min_share` of its cells, or words in half of them.
     """
     tables = [table for table in tables if table.sample_cells[0]] or tables
-    names = [*Counter(tuple(table.names) for table in tables).most_common(1)[0][0]]
-    # Files that lack most of these columns are ignored here; `hierfl init` reports them later.
-    similar_tables = [
-        t
-        for t in tables
-        if 2 * find_column_positions(names, t.names).count(ABSENT_COLUMN) <= len(names)
-    ]
-    for table in similar_tables:
-        known = find_column_positions(table.names, names)
-        names += [name for name, at in zip(table.names, known, strict=True) if at == ABSENT_COLUMN]
+    names, similar_tables = _collect_column_names(tables)
     classes: dict[str, Sequence[str]] = {}
-    left_out: dict[str, str] = {}
     texts = []
     words = []
-    names = [name for name in names if not UNNAMED_COLUMN_PATTERN.fullmatch(name)]
-    kinds: dict[str, bool | None] = {}
-    for name in names:
-        if any(name in table.repeated for table in similar_tables):
-            left_out[name] = "two columns have this name"
-        elif without := [
-            table.path for table in similar_tables if table.index.place(name) == ABSENT_COLUMN
-        ]:
-            place = without[0].relative_to(root)
-            left_out[name] = (
-                f"{place} does not have it. {format_column_rename_hint(place.parts[0], [name])}"
-            )
-        else:
-            kinds[name] = _is_text(name, similar_tables)
+    kinds, left_out = _find_column_kinds(root, names, similar_tables)
     words_by_column = _read_words(kinds, similar_tables)
-    longest = max(similar_tables, key=lambda table: len(table.sample_cells[0]))
-    dates = [longest.names[at] for at in find_date_columns(longest.sample_cells, longest.names)]
+    dates = _find_date_names(similar_tables)
     for name, is_text in kinds.items():
         found, reason = _inspect_column(
             name,
@@ -132,6 +108,52 @@ def classify_table_columns(
     return ColumnRoles(
         features, classes, left_out, len(similar_tables) < len(tables), texts, words, incomplete
     )
+
+
+def _collect_column_names(tables: Sequence[CsvFile]) -> tuple[list[str], list[CsvFile]]:
+    """Return the names of the columns, and the tables that have at least half of the usual columns.
+
+    The usual columns are the most common header, and come first. Further columns of the returned
+    tables follow. Columns without a name are left out.
+    """
+    names = [*Counter(tuple(table.names) for table in tables).most_common(1)[0][0]]
+    # Files that lack most of these columns are ignored here; `hierfl init` reports them later.
+    similar_tables = [
+        table
+        for table in tables
+        if 2 * find_column_positions(names, table.names).count(ABSENT_COLUMN) <= len(names)
+    ]
+    for table in similar_tables:
+        known = find_column_positions(table.names, names)
+        names += [name for name, at in zip(table.names, known, strict=True) if at == ABSENT_COLUMN]
+    return [name for name in names if not UNNAMED_COLUMN_PATTERN.fullmatch(name)], similar_tables
+
+
+def _find_column_kinds(
+    root: Path, names: Sequence[str], tables: Sequence[CsvFile]
+) -> tuple[dict[str, bool | None], dict[str, str]]:
+    """Return `_is_text` of each column that all tables have once, and a reason for each other."""
+    kinds: dict[str, bool | None] = {}
+    left_out: dict[str, str] = {}
+    for name in names:
+        if any(name in table.repeated for table in tables):
+            left_out[name] = "two columns have this name"
+        elif without := [
+            table.path for table in tables if table.index.place(name) == ABSENT_COLUMN
+        ]:
+            place = without[0].relative_to(root)
+            left_out[name] = (
+                f"{place} does not have it. {format_column_rename_hint(place.parts[0], [name])}"
+            )
+        else:
+            kinds[name] = _is_text(name, tables)
+    return kinds, left_out
+
+
+def _find_date_names(tables: Sequence[CsvFile]) -> list[str]:
+    """Return the names of the columns of dates in the table with the most sampled rows."""
+    longest = max(tables, key=lambda table: len(table.sample_cells[0]))
+    return [longest.names[at] for at in find_date_columns(longest.sample_cells, longest.names)]
 
 
 def _has_sentences(cells: Sequence[str]) -> bool:
@@ -219,8 +241,7 @@ def _inspect_column(
     has_label_name = name.casefold() in LABEL_COLUMN_NAMES
     classes: Sequence[str] = ()
     if categories_by_table:
-        if all(are_plausible_categories(*one) for one in categories_by_table):
-            classes = deduplicate_class_names(chain(*(words for words, _ in categories_by_table)))
+        classes = _merge_class_names(categories_by_table)
         if is_text and not classes:
             if _are_numbers_with_semicolon(filled):
                 return (), "its numbers end in a semicolon; remove that from the files to use it"
@@ -231,19 +252,32 @@ def _inspect_column(
             classes = ()
     if len(filled) < min_share * len(cells):
         return classes if has_label_name else (), _SPARSE_REASON
-    if not is_text and (
-        invalid_cell := next((c for c in filled if parse_number_any_decimal(c) is None), "")
-    ):
+    if not is_text and (reason := _explain_unusable_numbers(filled)):
+        return classes, reason
+    return classes, ROW_NUMBER_REASON if _is_row_number(name, tables) else ""
+
+
+def _merge_class_names(categories_by_table: Sequence[WordsAndRows]) -> Sequence[str]:
+    """Return a column's distinct values in all files; () unless each file's look like classes."""
+    if not all(are_plausible_categories(words, rows) for words, rows in categories_by_table):
+        return ()
+    return deduplicate_class_names(chain(*(words for words, _ in categories_by_table)))
+
+
+def _explain_unusable_numbers(cells: Sequence[str]) -> str:
+    """Return why the filled cells of a column are no plain numbers; "" if they are."""
+    if invalid_cell := next((cell for cell in cells if parse_number_any_decimal(cell) is None), ""):
         if is_date_or_time(invalid_cell):
-            return classes, TIME_REASON
-        return classes, f"it has values that are not numbers, such as {invalid_cell}"
-    if not is_text and are_in_brackets(filled):
-        return classes, "all its numbers are in brackets"
-    if _ROW_ID_COLUMN_PATTERN.fullmatch(name) and all(
+            return TIME_REASON
+        return f"it has values that are not numbers, such as {invalid_cell}"
+    return "all its numbers are in brackets" if are_in_brackets(cells) else ""
+
+
+def _is_row_number(name: str, tables: Sequence[CsvFile]) -> bool:
+    """Return whether a column is named like a row number or time, and is monotonic in each file."""
+    return bool(_ROW_ID_COLUMN_PATTERN.fullmatch(name)) and all(
         _is_monotonic(collect_sample_cells([table], name)) for table in tables
-    ):
-        return classes, ROW_NUMBER_REASON
-    return classes, ""
+    )
 
 
 def _are_numbers_with_semicolon(cells: Sequence[str]) -> bool:

@@ -67,15 +67,7 @@ def propose_long_table(tables: Sequence[CsvFile]) -> dict[str, Any] | None:
     time = [
         first.names[position] for position in find_time_columns(first.sample_cells, first.names)
     ]
-    others = {
-        name: cells
-        for name, cells in zip(first.names, first.sample_cells, strict=True)
-        if name not in time
-        and not UNNAMED_COLUMN_PATTERN.fullmatch(name)
-        and not is_date_or_time(cells[0])
-    }
-    if all(name in others for name in _HOME_ASSISTANT_COLUMNS):
-        others = {name: others[name] for name in _HOME_ASSISTANT_COLUMNS}
+    others = _select_candidate_columns(first, time)
     value = _find_value_column(others)
     if not time or value is None:
         return None
@@ -86,13 +78,7 @@ def propose_long_table(tables: Sequence[CsvFile]) -> dict[str, Any] | None:
     row_count = len(cells[value])
     names = join_text_columns([cells[name] for name in sensor], row_count)
     times = parse_timestamps(join_text_columns([cells[name] for name in time], row_count))
-    has_value_name = _VALUE_COLUMN_PATTERN.fullmatch(value) is not None
-    has_sensor_name = any(map(SENSOR_COLUMN_PATTERN.fullmatch, sensor))
-    is_named_so = has_value_name and has_sensor_name
-    # Words after the only reading are usually its label.
-    is_before_value = first.names.index(sensor[0]) < first.names.index(value)
-    can_name_sensor = has_sensor_name or has_value_name or is_before_value
-    if not is_named_so and not (can_name_sensor and _are_sensors_parallel(names, times)):
+    if not _is_long_table(first, sensor, value, names, times):
         return None
     step = _propose_step(names, times)
     if step is None:
@@ -103,6 +89,42 @@ def propose_long_table(tables: Sequence[CsvFile]) -> dict[str, Any] | None:
         "value": value,
         "step": step,
     }
+
+
+def _select_candidate_columns(table: CsvFile, time: Sequence[str]) -> Cells:
+    """Return the sampled cells of the columns that may hold the sensors' names or the readings."""
+    others = {
+        name: cells
+        for name, cells in zip(table.names, table.sample_cells, strict=True)
+        if name not in time
+        and not UNNAMED_COLUMN_PATTERN.fullmatch(name)
+        and not is_date_or_time(cells[0])
+    }
+    if all(name in others for name in _HOME_ASSISTANT_COLUMNS):
+        others = {name: others[name] for name in _HOME_ASSISTANT_COLUMNS}
+    return others
+
+
+def _is_long_table(
+    table: CsvFile, sensor: Sequence[str], value: str, names: Sequence[str], times: Array
+) -> bool:
+    """Return whether the header, or else the order of the rows, shows a row for each reading.
+
+    Args:
+        table: the table whose header is judged.
+        sensor: the columns that seem to name the sensor.
+        value: the column of the readings.
+        names: the name of the sensor in each sampled row.
+        times: the time of each sampled row.
+    """
+    has_value_name = _VALUE_COLUMN_PATTERN.fullmatch(value) is not None
+    has_sensor_name = any(map(SENSOR_COLUMN_PATTERN.fullmatch, sensor))
+    if has_value_name and has_sensor_name:
+        return True
+    # Words after the only reading are usually its label.
+    is_before_value = table.names.index(sensor[0]) < table.names.index(value)
+    can_name_sensor = has_sensor_name or has_value_name or is_before_value
+    return can_name_sensor and _are_sensors_parallel(names, times)
 
 
 def _find_value_column(cells: Cells) -> str | None:

@@ -141,21 +141,7 @@ def propose_table_settings(found: FoundFiles) -> ReaderProposal:
     ]
     train_files = [path for path in found.files if path not in test_files]
     settings, notes = _propose_file_settings(found, train_files)
-    tables = open_tables(train_files, Csv(**settings), {})
-    # A user who names one of the file's own columns as the target wants the rows unchanged.
-    has_target_column = any(
-        table.index.place(found.target) != ABSENT_COLUMN for table in tables if found.target
-    )
-    long = propose_long_table(tables)
-    # A sensor can have the name of the column of times, which is never a target.
-    if long and (not has_target_column or str(found.target).lower() == str(long["time"]).lower()):
-        settings["long"] = long
-        notes.append(
-            "The files have a row for each reading. `long` makes a column of each sensor, and a "
-            f"row for every {long['step']}."
-        )
-        groups = _group_by_device(found, train_files)
-        tables = [table for files in groups for table in open_tables(files, Csv(**settings), {})]
+    tables = _open_training_tables(found, train_files, settings, notes)
     columns = classify_table_columns(found.root, tables)
     if "long" not in settings:
         columns = exclude_row_identifiers(columns, tables, found.target)
@@ -164,13 +150,7 @@ def propose_table_settings(found: FoundFiles) -> ReaderProposal:
         num_texts = sum(map(count_table_rows, tables))
     proposal = ReaderProposal(settings, columns, num_texts, notes=notes)
     if found.horizon is not None:
-        proposal = _accept_target(found, proposal, tables, str(found.target))
-        by_path = {table.path: table for table in tables}
-        devices = [
-            [by_path[path] for path in paths] for paths in _group_by_device(found, [*by_path])
-        ]
-        proposal = propose_forecast(proposal, devices, found.horizon)
-        return propose_filling(found, set_identifiers_aside(proposal, tables), tables)
+        return _propose_table_forecast(found, proposal, tables, found.horizon)
     proposal = offer_forecast(proposal, tables)
     # For a reconstruction, --target names the column that marks anomalies.
     wanted = replace(found, target=None) if found.task == "reconstruction" else found
@@ -186,6 +166,42 @@ def propose_table_settings(found: FoundFiles) -> ReaderProposal:
             settings["test"] = None  # in competitions, only the organizers know the labels
     proposal = set_identifiers_aside(propose_series(proposal, tables), tables)
     return propose_filling(found, proposal, tables)
+
+
+def _open_training_tables(
+    found: FoundFiles, train_files: Sequence[Path], settings: dict[str, Any], notes: list[str]
+) -> Sequence[CsvFile]:
+    """Open the training files, with a column for each sensor if they have a row for each reading.
+
+    For such long tables, the key `long` is added to `settings`, and an explanation to `notes`.
+    """
+    tables = open_tables(train_files, Csv(**settings), {})
+    # A user who names one of the file's own columns as the target wants the rows unchanged.
+    has_target_column = any(
+        table.index.place(found.target) != ABSENT_COLUMN for table in tables if found.target
+    )
+    long = propose_long_table(tables)
+    # A sensor can have the name of the column of times, which is never a target.
+    if long and (not has_target_column or str(found.target).lower() == str(long["time"]).lower()):
+        settings["long"] = long
+        notes.append(
+            "The files have a row for each reading. `long` makes a column of each sensor, and a "
+            f"row for every {long['step']}."
+        )
+        groups = _group_by_device(found, train_files)
+        tables = [table for files in groups for table in open_tables(files, Csv(**settings), {})]
+    return tables
+
+
+def _propose_table_forecast(
+    found: FoundFiles, proposal: ReaderProposal, tables: Sequence[CsvFile], horizon: str
+) -> ReaderProposal:
+    """Complete a proposal for the forecast of the column that the user has named."""
+    proposal = _accept_target(found, proposal, tables, str(found.target))
+    by_path = {table.path: table for table in tables}
+    devices = [[by_path[path] for path in paths] for paths in _group_by_device(found, [*by_path])]
+    proposal = propose_forecast(proposal, devices, horizon)
+    return propose_filling(found, set_identifiers_aside(proposal, tables), tables)
 
 
 def _exclude_label_copies(proposal: ReaderProposal, tables: Sequence[CsvFile]) -> ReaderProposal:
