@@ -233,10 +233,47 @@ def _find_app_data_owners(config: Config, app: Path) -> dict[Path, DataOwners]:
     configs = AppNodeConfigs(config)
     devices = config.tree.devices
     project = (config.folder or Path()).resolve()
-    nodes_by_path = defaultdict[Path, set[str]](set)
-    read_from_code = set()
     # Only the app knows where a relative path starts, so each possible start counts.
     starts = {Path.cwd(), project, app, app.parent}
+    nodes_by_path, read_from_code = _find_named_paths(configs, devices, starts, app, project)
+    common = {path for path, nodes in nodes_by_path.items() if nodes.issuperset(devices)}
+    individual = nodes_by_path.keys() - (common if len(devices) > 1 else ())
+    owners = {}
+    for path, nodes in nodes_by_path.items():
+        if path in individual:
+            has_modules = path.is_relative_to(app) and any(path.glob("*.py"))
+            is_read = path in read_from_code or path in common or has_modules
+            owners[path] = DataOwners(frozenset(nodes), is_read)
+        elif not individual.isdisjoint(path.parents):  # or it would be that folder's owner's alone
+            owners[path] = DataOwners(frozenset({CLOUD, *nodes}), is_common=True)
+    for pattern in _iter_data_patterns(configs, devices, starts, nodes_by_path):
+        unowned = _find_unowned_data(pattern, individual, [app])
+        owners |= {path: unowned[path] for path in unowned.keys() - common}
+    return owners
+
+
+def _find_named_paths(
+    configs: AppNodeConfigs,
+    devices: Collection[str],
+    starts: Collection[Path],
+    app: Path,
+    project: Path,
+) -> tuple[dict[Path, set[str]], set[Path]]:
+    """Find the existing paths that the node configs of the cloud and of the devices name.
+
+    Args:
+        configs: the node configs.
+        devices: the names of all devices.
+        starts: the folders at which a relative path may start.
+        app: the app's folder; neither this folder nor a folder above it counts as data.
+        project: the topology's folder.
+
+    Returns:
+        The nodes that name each resolved path, and the paths that a node may look for in its copy
+        of the code.
+    """
+    nodes_by_path = defaultdict[Path, set[str]](set)
+    read_from_code = set()
     for node in (CLOUD, *devices):
         for text in configs.select_texts(node).values():
             for start in starts:
@@ -249,23 +286,20 @@ def _find_app_data_owners(config: Config, app: Path) -> dict[Path, DataOwners]:
                 is_from_app = start == app.parent or start == app != project
                 if not os.path.isabs(text) and (is_from_app or node == CLOUD):
                     read_from_code.add(path)
-    common = {path for path, nodes in nodes_by_path.items() if nodes.issuperset(devices)}
-    individual = nodes_by_path.keys() - (common if len(devices) > 1 else ())
-    owners = {}
-    for path, nodes in nodes_by_path.items():
-        if path in individual:
-            has_modules = path.is_relative_to(app) and any(path.glob("*.py"))
-            is_read = path in read_from_code or path in common or has_modules
-            owners[path] = DataOwners(frozenset(nodes), is_read)
-        elif not individual.isdisjoint(path.parents):  # or it would be that folder's owner's alone
-            owners[path] = DataOwners(frozenset({CLOUD, *nodes}), is_common=True)
+    return nodes_by_path, read_from_code
+
+
+def _iter_data_patterns(
+    configs: AppNodeConfigs,
+    devices: Collection[str],
+    starts: Collection[Path],
+    named_paths: Collection[Path],
+) -> Iterator[Path]:
+    """Yield the devices' values such as data/{name} that fit at least one of `named_paths`."""
     texts = [text for text in configs.select_values(devices).values() if isinstance(text, str)]
     for text in filter(_PLACEHOLDER_PATTERN.search, texts):
         for pattern in (start / os.path.expanduser(text) for start in starts):
             # A value such as "{name}" is a path only if it leads to a present node's data.
-            if any(
-                Path(os.path.realpath(one)) in nodes_by_path for one in list_fitting_paths(pattern)
-            ):
-                unowned = _find_unowned_data(pattern, individual, [app])
-                owners |= {path: unowned[path] for path in unowned.keys() - common}
-    return owners
+            fitting = list_fitting_paths(pattern)
+            if any(Path(os.path.realpath(path)) in named_paths for path in fitting):
+                yield pattern

@@ -130,20 +130,33 @@ class _CodeWalker:
         is_candidate = not only_named or self._rules.included.match_path(path)
         if not (is_candidate or entry.is_folder):
             return
-        try:
-            is_imported = bool(self._sources) and is_code(path.name)
-            route = self._rules.route(entry, is_imported=is_imported)
-            children = [*entry.iter_children()] if entry.is_folder and not route.stays else None
-        except OSError:
-            route, children = FileRoute(FileReason.UNREADABLE), None
+        route, children = self._route_and_list(entry)
         if children is not None:
             for child in children:
                 yield from self._visit(child, only_named)
-            is_empty = all(name.startswith(".") or name == "__pycache__" for name in entry.names)
-            can_be_sent = "/." not in f"/{relative}" and SAFE_PATH_PATTERN.fullmatch(relative)
-            if self._suffixes or not (is_candidate and is_empty and can_be_sent):
+            if self._suffixes or not (is_candidate and _is_sendable_empty_folder(entry, relative)):
                 return
             route = self._rules.route_empty_folder(entry)
+        yield from self._record_route(entry, route, is_candidate)
+
+    def _route_and_list(self, entry: FolderEntry) -> tuple[FileRoute, list[FolderEntry] | None]:
+        """Return an entry's route, and its children; None unless it is a folder that is entered."""
+        try:
+            is_imported = bool(self._sources) and is_code(entry.path.name)
+            route = self._rules.route(entry, is_imported=is_imported)
+            children = [*entry.iter_children()] if entry.is_folder and not route.stays else None
+        except OSError:
+            return FileRoute(FileReason.UNREADABLE), None
+        return route, children
+
+    def _record_route(
+        self, entry: FolderEntry, route: FileRoute, is_candidate: bool
+    ) -> Iterator[Path]:
+        """Store a candidate's route, and yield its path if it is a Python file that travels.
+
+        A linked or unreadable folder is also stored if `include_files` could match a file in it.
+        """
+        path = entry.path
         if route.reason in (FileReason.LINKED_FOLDER, FileReason.UNREADABLE):
             is_candidate = is_candidate or self._rules.included.can_match_in(path)
         if is_candidate:
@@ -166,3 +179,10 @@ class _CodeWalker:
                 fate = "stays behind" if route.stays else "goes only to its own nodes"
                 name = path.relative_to(self._folder).as_posix()
                 yield f"include_files names {name}, which {fate}: {route.reason}"
+
+
+def _is_sendable_empty_folder(folder: FolderEntry, relative: str) -> bool:
+    """Return whether a folder has no visible entries, and a relative path that may be sent."""
+    is_empty = all(name.startswith(".") or name == "__pycache__" for name in folder.names)
+    can_be_sent = "/." not in f"/{relative}" and SAFE_PATH_PATTERN.fullmatch(relative)
+    return is_empty and bool(can_be_sent)
