@@ -268,16 +268,14 @@ def _load_cloud_test_data(config: Config, task: Task, node: Node) -> NodeData:
 
 def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
     """Call the task's `load` for a node, and summarize the result; see `load_node_data`."""
-    name = node.name
     loader_name = (
         f"{config.task}.load" if is_user_reference(config.task) else str(config.data.dataset)
     )
-    error_prefix = f"{name}, {loader_name}" if config.data.is_own else loader_name
+    error_prefix = f"{node.name}, {loader_name}" if config.data.is_own else loader_name
+    is_user_code = is_user_reference(loader_name)
     try:
         with (
-            first_call_lock(f"load of {loader_name}")
-            if is_user_reference(loader_name)
-            else nullcontext(),
+            first_call_lock(f"load of {loader_name}") if is_user_code else nullcontext(),
             seeded_rng(config.seed % 2**63, user_code=True),
             guard_user_code(loader_name),
         ):
@@ -289,40 +287,16 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
             raise DataError(f"load must return hierfl.Data, not {type(data).__name__}")
         with guard_user_code(loader_name):
             given = data
-            if is_user_reference(loader_name):
+            if is_user_code:
                 data = _convert_user_data(config, task, node, data, only_evaluates)
             data, classes = read_dataset_classes(config, task, given, data)
-            folders = [
-                split for split in (data.train, data.test) if isinstance(split, ImageFolderDataset)
-            ]
-            for folder in folders:
-                # Damaged images are discovered only while the facts are computed. If there are any,
-                # they are dropped, and the facts are computed again without them.
-                folder.skips_unreadable = True
-            loaded = _build_node_data(config, task, node, data)
-            left_out = [
-                folder.drop_unreadable_images(config.data.max_damaged_share) for folder in folders
-            ]
-            if any(left_out):
-                loaded = _build_node_data(config, task, node, data)
+            loaded, left_out = _build_without_damaged_images(config, task, node, data)
             if _has_own_loader(config, task):
                 loaded = _keep_class_numbers(config, loaded, data.labels, classes)
-            if is_user_reference(loader_name) and loaded.test and is_augmented(loaded.test):
+            if is_user_code and loaded.test and is_augmented(loaded.test):
                 remarks = (*loaded.data.remarks, AUGMENTED_WARNING)
                 loaded = replace(loaded, data=replace(loaded.data, remarks=remarks))
-            # The loader's remarks are shown by the parents, unless privacy keeps them here.
-            shown = data.remarks if config.privacy is None and config.data.is_own else ()
-            found = [line for line in loaded.data.remarks if line not in shown]
-            logged = tuple(f"{node.name}: {line}" for line in found)
-            for line in logged if config.data.is_own else found:
-                log.warning("%s", line)
-            # Readers log their own warnings, with details that must stay on the device.
-            noted = [line for note in data.notes for line in note.remarks]
-            logged += tuple(f"{node.name}: {line}" for line in noted)
-            loaded = replace(loaded, logged_remarks=logged)
-            data_warnings = [*noted, *loaded.data.remarks, *filter(None, left_out)]
-            remarks = tuple(f"{node.name}: {line}" for line in data_warnings)
-            return replace(loaded, remarks=restrict_remarks(config, name, remarks))
+            return _report_remarks(config, node, data, loaded, left_out)
     except UserCodeError as error:
         if config.data.root is None or node.root.is_dir():
             raise
@@ -333,6 +307,49 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
         raise DataError(f"{error_prefix}: {error.message}", error.hint) from error
     except OSError as error:  # of a reader; those of the user's code are UserCodeErrors
         raise DataError(f"{error_prefix}: {error}") from error
+
+
+def _build_without_damaged_images(
+    config: Config, task: Task, node: Node, data: Data
+) -> tuple[NodeData, list[str]]:
+    """Return `_build_node_data` of the readable samples, and warnings about dropped images."""
+    folders = [split for split in (data.train, data.test) if isinstance(split, ImageFolderDataset)]
+    for folder in folders:
+        # Damaged images are discovered only while the facts are computed. If there are any,
+        # they are dropped, and the facts are computed again without them.
+        folder.skips_unreadable = True
+    loaded = _build_node_data(config, task, node, data)
+    left_out = [folder.drop_unreadable_images(config.data.max_damaged_share) for folder in folders]
+    if any(left_out):
+        loaded = _build_node_data(config, task, node, data)
+    return loaded, [*filter(None, left_out)]
+
+
+def _report_remarks(
+    config: Config, node: Node, data: Data, loaded: NodeData, left_out: Sequence[str]
+) -> NodeData:
+    """Log the warnings about a node's data; return `loaded` with `remarks` and `logged_remarks`.
+
+    Args:
+        config: the configuration.
+        node: the node that has loaded the data.
+        data: the loader's result, with the loader's remarks and the readers' notes.
+        loaded: the node's data, whose `data.remarks` also have what hierfl has found since.
+        left_out: the warnings about damaged images that were dropped.
+    """
+    # The loader's remarks are shown by the parents, unless privacy keeps them here.
+    shown = data.remarks if config.privacy is None and config.data.is_own else ()
+    found = [line for line in loaded.data.remarks if line not in shown]
+    logged = tuple(f"{node.name}: {line}" for line in found)
+    for line in logged if config.data.is_own else found:
+        log.warning("%s", line)
+    # Readers log their own warnings, with details that must stay on the device.
+    noted = [line for note in data.notes for line in note.remarks]
+    logged += tuple(f"{node.name}: {line}" for line in noted)
+    loaded = replace(loaded, logged_remarks=logged)
+    data_warnings = [*noted, *loaded.data.remarks, *left_out]
+    remarks = tuple(f"{node.name}: {line}" for line in data_warnings)
+    return replace(loaded, remarks=restrict_remarks(config, node.name, remarks))
 
 
 def _convert_user_data(
