@@ -53,8 +53,8 @@ def describe_duplicate_data(marks: Mapping[str, Iterable[bytes]]) -> list[str]:
     """
     holders: dict[bytes, list[str]] = {}
     for name, found in marks.items():
-        for one in {*found}:
-            holders.setdefault(one, []).append(name)
+        for mark in {*found}:
+            holders.setdefault(mark, []).append(name)
     groups = dict.fromkeys(tuple(names) for names in holders.values() if len(names) > 1)
     return [
         f"{join_names(names)} have the same data, so each is tested on what others learn: does "

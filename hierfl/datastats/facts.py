@@ -315,21 +315,21 @@ class Facts:
             return f"data.encoder has the weights {weights}"
         if text := _describe_column_difference(self, other, here, there):
             return text
-        one, other = _align_columns(self, other)
+        own, other = _align_columns(self, other)
         pairs = {
-            "inputs have shape": (one.shape, other.shape),
-            "inputs are of type": (one.dtype, other.dtype),
-            "targets have shape": (one.target_shape, other.target_shape),
+            "inputs have shape": (own.shape, other.shape),
+            "inputs are of type": (own.dtype, other.dtype),
+            "targets have shape": (own.target_shape, other.target_shape),
             "the number of features is": (
-                _count_features(one.inputs),
+                _count_features(own.inputs),
                 _count_features(other.inputs),
             ),
             "the number of target values is": (
-                _count_features(one.targets),
+                _count_features(own.targets),
                 _count_features(other.targets),
             ),
         }
-        if one.dtype and one.shape is None and one.target_shape and other.target_shape:
+        if own.dtype and own.shape is None and own.target_shape and other.target_shape:
             del pairs["targets have shape"]  # they are padded like the inputs
         for text, (ours, theirs) in pairs.items():
             # Moments may be unknown at a node, but shapes and types must always agree.
@@ -339,18 +339,18 @@ class Facts:
                     f"{text} {_format_optional(ours)} at {here} "
                     f"and {_format_optional(theirs)} at {there}"
                 )
-        if one.columns != other.columns and one.columns and other.columns:
+        if own.columns != other.columns and own.columns and other.columns:
             columns = (
-                f"{', '.join(one.columns)} at {here} and {', '.join(other.columns)} at {there}"
+                f"{', '.join(own.columns)} at {here} and {', '.join(other.columns)} at {there}"
             )
             return f"the columns are {columns}"
-        if text := _describe_time_unit_difference(one, other, here, there):
+        if text := _describe_time_unit_difference(own, other, here, there):
             return text
-        one, other = align_classes(one, other)
-        if not _are_labels_compatible(one.labels, other.labels):
-            names = f"{one.labels[0]!r} at {here} and {other.labels[0]!r} at {there}"
+        own, other = align_classes(own, other)
+        if not _are_labels_compatible(own.labels, other.labels):
+            names = f"{own.labels[0]!r} at {here} and {other.labels[0]!r} at {there}"
             return f"classes have names like {names}"
-        if _have_other_numbers(one, other) and not one.class_names:
+        if _have_other_numbers(own, other) and not own.class_names:
             return f"classes have other numbers at {here} than at {there}, and not all have names"
         return ""
 
@@ -479,13 +479,13 @@ def find_largest_compatible_group(
             that is compatible with it wins.
     """
     groups: list[dict[str, Facts]] = []
-    for name, one in sorted(facts.items()):
+    for name, node_facts in sorted(facts.items()):
         for group in groups:
-            if not one.difference(next(iter(group.values())), name, OTHER_NODES_LABEL):
-                group[name] = one
+            if not node_facts.difference(next(iter(group.values())), name, OTHER_NODES_LABEL):
+                group[name] = node_facts
                 break
         else:
-            groups.append({name: one})
+            groups.append({name: node_facts})
 
     def rank(group: Mapping[str, Facts]) -> tuple[int, bool]:
         first = next(iter(group.values()))
@@ -576,26 +576,26 @@ def _have_other_numbers(first: Facts, second: Facts) -> bool:
     return not find_common_order(first.numbering.names, second.numbering.names)
 
 
-def _merge_optional(one: Any, other: Any, merge_both: Any) -> Any:
-    if one is None or other is None:
-        return other if one is None else one
-    return merge_both(one, other)
+def _merge_optional(first: Any, second: Any, merge_both: Any) -> Any:
+    if first is None or second is None:
+        return second if first is None else first
+    return merge_both(first, second)
 
 
-def _align_columns(one: Facts, other: Facts) -> tuple[Facts, Facts]:
+def _align_columns(first: Facts, second: Facts) -> tuple[Facts, Facts]:
     """Return the facts about two data sets with the columns of both, if they have names."""
-    if not (one.columns and other.columns):
-        return one, other
-    columns = merge_columns(one.columns, other.columns)
-    return one.arranged(columns), other.arranged(columns)
+    if not (first.columns and second.columns):
+        return first, second
+    columns = merge_columns(first.columns, second.columns)
+    return first.arranged(columns), second.arranged(columns)
 
 
-def _merge_encodings(one: EncoderInfo, other: EncoderInfo) -> EncoderInfo:
-    return replace(one, columns=merge_columns(one.columns, other.columns))
+def _merge_encodings(first: EncoderInfo, second: EncoderInfo) -> EncoderInfo:
+    return replace(first, columns=merge_columns(first.columns, second.columns))
 
 
-def _merge_labels(one: tuple[Any, ...], other: tuple[Any, ...]) -> tuple[Any, ...]:
-    every = {*one, *other}
+def _merge_labels(first: tuple[Any, ...], second: tuple[Any, ...]) -> tuple[Any, ...]:
+    every = {*first, *second}
     return tuple(
         sorted(every) if every and isinstance(min(every), int) else deduplicate_class_names(every)
     )
@@ -611,11 +611,11 @@ def _merge_counts(labels: tuple[Any, ...], *parts: Facts) -> tuple[int, ...]:
 
 
 def _merge_categories(
-    one: Mapping[str, tuple[str, ...]], other: Mapping[str, tuple[str, ...]]
+    first: Mapping[str, tuple[str, ...]], second: Mapping[str, tuple[str, ...]]
 ) -> Mapping[str, tuple[str, ...]]:
-    names = merge_columns(tuple(one), tuple(other))
+    names = merge_columns(tuple(first), tuple(second))
     merged: dict[str, set[str]] = {name: set() for name in names}
-    for categories in (one, other):
+    for categories in (first, second):
         index = NameIndex(tuple(categories))
         words = [*categories.values()]
         for name in names:
@@ -624,15 +624,17 @@ def _merge_categories(
     return {name: tuple(sorted(found)) for name, found in merged.items()}
 
 
-def _are_labels_compatible(one: tuple[Any, ...], other: tuple[Any, ...]) -> bool:
+def _are_labels_compatible(first: tuple[Any, ...], second: tuple[Any, ...]) -> bool:
     """Return False if one node has only numbers as labels, and the other only words."""
-    if not one or not other:
+    if not first or not second:
         return True
-    if type(one[0]) is not type(other[0]):
+    if type(first[0]) is not type(second[0]):
         return False
-    if isinstance(one[0], int) or min(len(one), len(other)) < 2:
+    if isinstance(first[0], int) or min(len(first), len(second)) < 2:
         return True
-    here, there = ({label.lstrip("-").isdecimal() for label in labels} for labels in (one, other))
+    here, there = (
+        {label.lstrip("-").isdecimal() for label in labels} for labels in (first, second)
+    )
     return not (len(here) == len(there) == 1 and here != there)
 
 
@@ -644,14 +646,17 @@ def _count_features(moments: FeatureMoments | None) -> int | None:
     return None if moments is None else len(moments.mean)
 
 
-def _describe_column_difference(one: Facts, other: Facts, here: str, there: str) -> str:
+def _describe_column_difference(first: Facts, second: Facts, here: str, there: str) -> str:
     """Describe a column that one data set lacks, or that is numeric in only one; "" if none."""
-    if not (one.columns and other.columns):
+    if not (first.columns and second.columns):
         return ""
-    for node, expected, found in ((there, one, other), (here, other, one)):
+    for node, expected, found in ((there, first, second), (here, second, first)):
         if ABSENT_COLUMN in (at := match_column_names(expected.sources, found.sources)):
             return f"the column {expected.sources[at.index(ABSENT_COLUMN)]!r} is missing at {node}"
-    for node, words, other_node, numbers in ((here, one, there, other), (there, other, here, one)):
+    for node, words, other_node, numbers in (
+        (here, first, there, second),
+        (there, second, here, first),
+    ):
         names = (*words.categories, *words.texts)
         if ABSENT_COLUMN in (
             at := match_column_names(names, (*numbers.categories, *numbers.texts))
@@ -670,11 +675,11 @@ _TIMESTAMP_MAGNITUDES = {
 """The units in which programs count the time since 1970, and the size of such numbers today."""
 
 
-def _describe_time_unit_difference(one: Facts, other: Facts, here: str, there: str) -> str:
+def _describe_time_unit_difference(first: Facts, second: Facts, here: str, there: str) -> str:
     """Describe a column of times that are counted in other units at another node; "" if none."""
-    if one.inputs is None or other.inputs is None:
+    if first.inputs is None or second.inputs is None:
         return ""
-    for name, *means in zip(one.columns, one.inputs.mean, other.inputs.mean, strict=False):
+    for name, *means in zip(first.columns, first.inputs.mean, second.inputs.mean, strict=False):
         units = [
             next(
                 (

@@ -141,13 +141,13 @@ def find_swapped_columns(found: ColumnRanges, usual: ColumnRanges) -> tuple[str,
 
     moved = [
         name
-        for name, one in found.items()
-        if name in usual and not usual[name].contains(one.middle)
+        for name, found_range in found.items()
+        if name in usual and not usual[name].contains(found_range.middle)
     ]
-    for one, other in combinations(moved, 2):
-        is_distinct = not found[one].contains(usual[one].middle)
-        if is_distinct and has_range_of(one, other) and has_range_of(other, one):
-            return one, other
+    for first, second in combinations(moved, 2):
+        is_distinct = not found[first].contains(usual[first].middle)
+        if is_distinct and has_range_of(first, second) and has_range_of(second, first):
+            return first, second
     return ()
 
 

@@ -46,9 +46,9 @@ def describe_mismatched_nodes(config: Config, facts: Mapping[str, Facts]) -> lis
         facts: the summaries of devices, or of a parent's children, by name. Of two groups of nodes
             that disagree, the smaller is reported; of equal groups, the later.
     """
-    if len(facts) < 2 or not any(one.profile for one in facts.values()):
+    if len(facts) < 2 or not any(summary.profile for summary in facts.values()):
         return []
-    facts = {_name_data_holder(config, name): one for name, one in facts.items()}
+    facts = {_name_data_holder(config, name): summary for name, summary in facts.items()}
     known = {node: found for node in facts if (found := find_usual_ranges(config, facts[node]))}
     columns = [*next(iter(known.values()), ())]
     ranges = {node: select_ranges(found, columns) for node, found in known.items()}
@@ -130,9 +130,9 @@ def _name_data_holder(config: Config, node: str) -> str:
 def _describe_time_steps(facts: Mapping[str, Facts]) -> str:
     # A node with several steps has been reported already, by itself.
     steps = {
-        node: one.profile.time_steps[0]
-        for node, one in facts.items()
-        if one.profile and len(one.profile.time_steps) == 1
+        node: summary.profile.time_steps[0]
+        for node, summary in facts.items()
+        if summary.profile and len(summary.profile.time_steps) == 1
     }
     parts = []
     for step, _ in reversed(count_time_steps(steps.values())[:MAX_NAMED]):
@@ -147,7 +147,7 @@ def _find_swaps(ranges: Mapping[str, ColumnRanges]) -> tuple[dict[str, tuple[str
     """Return the swapped columns by node, and the warning about them."""
 
     def compare_with(reference: str) -> dict[str, tuple[str, ...]]:
-        pairs = {node: find_swapped_columns(one, ranges[reference]) for node, one in ranges.items()}
+        pairs = {node: find_swapped_columns(own, ranges[reference]) for node, own in ranges.items()}
         return {node: pair for node, pair in pairs.items() if pair}
 
     reference = next(iter(ranges), "")
@@ -157,11 +157,11 @@ def _find_swaps(ranges: Mapping[str, ColumnRanges]) -> tuple[dict[str, tuple[str
         swaps = compare_with(reference)
     if not swaps:
         return {}, ""
-    one, other = next(iter(swaps.values()))
-    swaps = {name: pair for name, pair in swaps.items() if pair == (one, other)}
+    first, second = next(iter(swaps.values()))
+    swaps = {name: pair for name, pair in swaps.items() if pair == (first, second)}
     warning = (
-        f"{one!r} and {other!r} seem swapped at {join_names([*swaps], MAX_NAMED)}, compared with "
-        f"{reference}. If so, exchange their names in its data"
+        f"{first!r} and {second!r} seem swapped at {join_names([*swaps], MAX_NAMED)}, compared "
+        f"with {reference}. If so, exchange their names in its data"
     )
     return swaps, warning
 
@@ -171,10 +171,12 @@ def _describe_stuck_sensors(
 ) -> str:
     parts = []
     for column, ranges in by_column.items():
-        if not (varying := [one for one in ranges.values() if one.width]):
+        if not (varying := [node_range for node_range in ranges.values() if node_range.width]):
             continue
-        usual = replace(varying[0], repeats=median_low(one.repeats for one in varying))
-        if nodes := [node for node, one in ranges.items() if is_stuck(one, usual)]:
+        usual = replace(
+            varying[0], repeats=median_low(node_range.repeats for node_range in varying)
+        )
+        if nodes := [node for node, node_range in ranges.items() if is_stuck(node_range, usual)]:
             parts.append(f"{column!r} at {join_names(nodes, MAX_NAMED)}")
     if not parts:
         return ""
@@ -208,7 +210,7 @@ def _describe_unit_groups(column: str, ranges: Mapping[str, ColumnRange]) -> Ite
     Only neighbours in size are compared: if there are nodes of all sizes in between, a small and a
     large one merely differ. So do constants, such as the altitude of a station.
     """
-    places = {node: i for i, (node, one) in enumerate(ranges.items()) if one.width}
+    places = {node: i for i, (node, found) in enumerate(ranges.items()) if found.width}
     nodes = [node for node in places if ranges[node].max_level]
     nodes.sort(key=lambda node: ranges[node].min_level * ranges[node].max_level)
     groups = [nodes[:1]]

@@ -155,8 +155,10 @@ def merge_profiles(profiles: Sequence[DataProfile | None]) -> DataProfile | None
     ranges = known[0].ranges if len(known) == len(profiles) else {}
     for profile in known[1:]:
         matched = select_ranges(profile.ranges, [*ranges])
-        ranges = {name: ranges[name] | one for name, one in matched.items()}
-    return DataProfile(ranges, count_time_steps(pair for one in known for pair in one.time_steps))
+        ranges = {name: ranges[name] | column_range for name, column_range in matched.items()}
+    return DataProfile(
+        ranges, count_time_steps(pair for profile in known for pair in profile.time_steps)
+    )
 
 
 def select_ranges(ranges: ColumnRanges, names: Sequence[str]) -> dict[str, ColumnRange]:
@@ -168,7 +170,9 @@ def select_ranges(ranges: ColumnRanges, names: Sequence[str]) -> dict[str, Colum
 
 def measure_ranges(columns: Iterable[tuple[str, npt.NDArray[Any]]]) -> dict[str, ColumnRange]:
     """Return the range of each column, given as name and values [n], that has a finite value."""
-    return {name: one for name, values in columns if (one := ColumnRange.from_values(values))}
+    return {
+        name: measured for name, values in columns if (measured := ColumnRange.from_values(values))
+    }
 
 
 def count_time_steps(counts: Iterable[tuple[float, int]]) -> tuple[tuple[float, int], ...]:
@@ -179,7 +183,9 @@ def count_time_steps(counts: Iterable[tuple[float, int]]) -> tuple[tuple[float, 
     """
     totals = Counter[float]()
     for step, count in sorted(counts, key=lambda pair: -pair[1]):
-        totals[next((one for one in totals if is_same_time_step(one, step)), step)] += count
+        totals[
+            next((known_step for known_step in totals if is_same_time_step(known_step, step)), step)
+        ] += count
     return tuple((step, min(n, MAX_COUNT)) for step, n in totals.most_common(MAX_TIME_STEPS))
 
 

@@ -63,8 +63,8 @@ def encode_statistics(facts: Facts, cluster_facts: Facts) -> LimbArray:
             for label, count in zip(aligned.labels, facts.counts, strict=False)
         }
         numbers += [
-            found.get(normalize_class_name(str(one)), 0) << FRACTION_BITS
-            for one in cluster_facts.labels
+            found.get(normalize_class_name(str(label)), 0) << FRACTION_BITS
+            for label in cluster_facts.labels
         ]
     if cluster_facts.profile is not None:
         numbers += _bin_time_steps(facts.profile or DataProfile())
@@ -99,10 +99,12 @@ def merge_as_secure_sum(facts: Mapping[str, Facts]) -> Facts:
     Raises:
         FactsConflict: see `merge_facts`.
     """
-    common = merge_facts({name: strip_statistics(one) for name, one in facts.items()})
+    common = merge_facts(
+        {name: strip_statistics(device_facts) for name, device_facts in facts.items()}
+    )
     total = np.zeros(1, np.uint64)
-    for one in facts.values():
-        total = total + encode_statistics(one, common)
+    for device_facts in facts.values():
+        total = total + encode_statistics(device_facts, common)
     return decode_statistics(common, total, len(facts))
 
 
@@ -140,11 +142,13 @@ def _sums_to_moments(blank: FeatureMoments | None, numbers: Iterable[int]) -> Fe
     sums = [next(taken) for _ in range(features)]
     squares = [next(taken) for _ in range(features)]
     missing = tuple(min(max(0, next(taken)), count) for _ in blank.missing)
-    scaled_counts = [max(1, count - each) << FRACTION_BITS for each in missing or [0] * features]
-    mean = tuple(each / scaled for each, scaled in zip(sums, scaled_counts, strict=True))
+    scaled_counts = [
+        max(1, count - absent) << FRACTION_BITS for absent in missing or [0] * features
+    ]
+    mean = tuple(total / scaled for total, scaled in zip(sums, scaled_counts, strict=True))
     m2 = tuple(
-        max(0, square * scaled_count - each * each) / (scaled_count << FRACTION_BITS)
-        for each, square, scaled_count in zip(sums, squares, scaled_counts, strict=True)
+        max(0, square * scaled_count - total * total) / (scaled_count << FRACTION_BITS)
+        for total, square, scaled_count in zip(sums, squares, scaled_counts, strict=True)
     )
     return FeatureMoments(count, mean, m2, missing)
 

@@ -62,9 +62,13 @@ def vote(optimizer: OptimizerT) -> OptimizerT:
     layers: list[Any] = [optimizer]
     for layer in layers:
         attributes = getattr(layer, "__dict__", {}).values()
-        layers += [one for one in attributes if isinstance(one, Optimizer) and one not in layers]
+        layers += [
+            attribute
+            for attribute in attributes
+            if isinstance(attribute, Optimizer) and attribute not in layers
+        ]
     # `Optimizer.__init__` gives a class's `step` its hooks.
-    hooked = [one for one in layers if hasattr(getattr(type(one), "step", None), "hooked")]
+    hooked = [layer for layer in layers if hasattr(getattr(type(layer), "step", None), "hooked")]
     if not hooked:
         raise TypeError(f"vote needs a torch.optim.Optimizer, not a {type(optimizer).__name__}")
     for layer in hooked:
@@ -96,7 +100,8 @@ def _replace_gradients(
     def encode(own: list[Tensor], place: VotePlace, step: int) -> Iterator[bytes]:
         for part in _split_at_repeats(own):
             yield from run_together(
-                _encode_gradient(one, memories[id(one)], place.masks_zeros) for one in part
+                _encode_gradient(parameter, memories[id(parameter)], place.masks_zeros)
+                for parameter in part
             )
 
     is_finite = voter.have_finite_gradients(parameters)
@@ -105,8 +110,8 @@ def _replace_gradients(
         return
     needs_sparse = isinstance(optimizer, torch.optim.SparseAdam)
     run_together(
-        _decode_gradient(one, payload, needs_sparse or memories[id(one)].is_sparse)
-        for one, payload in zip(parameters, decision.payloads, strict=True)
+        _decode_gradient(parameter, payload, needs_sparse or memories[id(parameter)].is_sparse)
+        for parameter, payload in zip(parameters, decision.payloads, strict=True)
     )
 
 
@@ -223,12 +228,18 @@ def _vote_once(optimizer: Optimizer, channel: VoteChannel) -> None:
     base, and for a wrapper such as Lookahead and its inner optimizer.
     """
     find_tensor = voter.find_memory(channel).find_tensor
-    tensors = [(one, find_tensor(one)) for one in voter.list_parameters(optimizer)]
+    tensors = [
+        (parameter, find_tensor(parameter)) for parameter in voter.list_parameters(optimizer)
+    ]
     # A step that has raised an error stays open, but the next one has other gradients.
-    if all(memory.open_step and memory.get_mean() is one.grad for one, memory in tensors):
+    if all(
+        memory.open_step and memory.get_mean() is parameter.grad for parameter, memory in tensors
+    ):
         return
     if _unscale_gradients(optimizer):
-        _replace_gradients(optimizer, channel, {id(one): memory for one, memory in tensors})
+        _replace_gradients(
+            optimizer, channel, {id(parameter): memory for parameter, memory in tensors}
+        )
         for parameter, memory in tensors:
             memory.open_step = id(optimizer)
             memory.get_mean = (lambda: None) if parameter.grad is None else ref(parameter.grad)

@@ -32,7 +32,7 @@ class _ResidualWatcher(StepWatcher):
         self.first_norms: dict[WatchedParameter, float] = {}
 
     def handle_step(self, parameters: tuple[WatchedParameter, ...]) -> None:
-        new = (one for one in parameters if one not in self.first_norms)
+        new = (parameter for parameter in parameters if parameter not in self.first_norms)
         self.first_norms |= self.measure_residuals(new)
 
     def measure_residuals(
@@ -76,7 +76,7 @@ class MeanVoteChecker:
         norm = math.hypot(*watcher.measure_residuals(voted).values())
         weight = step_watcher.read_reply_weight(reply, watcher.channel.strategy.weight_key)
         departure = pb.OptimizerDeparture(
-            steps=max(one.steps for one in voted),
+            steps=max(parameter.steps for parameter in voted),
             weight=weight,
             has_rounded=norm > 0,
         )
@@ -102,9 +102,9 @@ class MeanVoteChecker:
 def _has_personal_weights(voted: list[WatchedParameter], reply: RecordDict) -> bool:
     """Return whether the reply lacks some parameters, and cannot have their differences either."""
     arrays = list_arrays(reply).values()
-    if sum(map(count_coordinates, arrays)) < sum(one.tensor.numel() for one in voted):
+    if sum(map(count_coordinates, arrays)) < sum(parameter.tensor.numel() for parameter in voted):
         return True
-    if any(one.stype != NUMPY_STYPE for one in arrays):  # the app's own mod has compressed them
+    if any(array.stype != NUMPY_STYPE for array in arrays):  # the app's own mod has compressed them
         return False
     held = step_watcher.name_held_parameters(voted, step_watcher.list_float_arrays(reply))
     return 0 < len(held) < len(voted)

@@ -130,10 +130,12 @@ class SignSGD(Optimizer):
         thresholds = make_cancelling_thresholds(place.position, place.voters, turn, opposite)
         copy_thresholds_to = cache(torch.from_numpy(thresholds).to)
         bits = [
-            tensor_bits.pack_signs(self._get_direction(one), copy_thresholds_to(one.device))
-            for one in own
+            tensor_bits.pack_signs(
+                self._get_direction(parameter), copy_thresholds_to(parameter.device)
+            )
+            for parameter in own
         ]
-        return (one.numpy().tobytes() for one in copy_to_host(bits))
+        return (packed.numpy().tobytes() for packed in copy_to_host(bits))
 
     def _step_alone(self, parameter: Tensor, group: dict[str, Any]) -> None:
         lr = group["lr"]

@@ -79,7 +79,7 @@ class StepWatcher:
     def __init__(self, channel: VoteChannel, request: RecordDict) -> None:
         self.channel = channel
         self.request_arrays = list_float_arrays(request)
-        self._request_shapes = Counter(one.values.shape for one in self.request_arrays)
+        self._request_shapes = Counter(array.values.shape for array in self.request_arrays)
         self._watched_shapes = Counter[tuple[int, ...]]()
         self._parameters: dict[Tensor, WatchedParameter] = {}
 
@@ -94,7 +94,7 @@ class StepWatcher:
 
     def list_trained_parameters(self) -> list[WatchedParameter]:
         """Return the parameters that were in a step, in the order of their appearance."""
-        return [one for one in self._parameters.values() if one.steps]
+        return [parameter for parameter in self._parameters.values() if parameter.steps]
 
     @contextmanager
     def watch_steps(self) -> Iterator[None]:
@@ -110,7 +110,7 @@ class StepWatcher:
         voter.note_own_noise(optimizer, self.channel)
         new = self._watch_new_parameters(optimizer)
         if new:
-            have_values = copy_to_host([one.tensor.any() for one in new])
+            have_values = copy_to_host([parameter.tensor.any() for parameter in new])
             for parameter, has_values in zip(new, have_values, strict=True):
                 parameter.began_at_zero = not has_values
             self.handle_new_parameters(new)
@@ -201,7 +201,7 @@ def list_float_arrays(content: RecordDict) -> list[NamedArray]:
 
 def copy_weights_to_host(parameters: Sequence[WatchedParameter]) -> dict[WatchedParameter, Tensor]:
     """Return `view_as_real` of each parameter on the host; those on the CPU are not copied."""
-    weights = copy_to_host([view_as_real(one.tensor) for one in parameters])
+    weights = copy_to_host([view_as_real(parameter.tensor) for parameter in parameters])
     return dict(zip(parameters, weights, strict=True))
 
 
@@ -214,13 +214,15 @@ def name_held_parameters(
         names[_fingerprint_array(values)].append(name)
     held = {}
     weights = copy_weights_to_host(parameters)
-    for dtype in dict.fromkeys(one.values.dtype for one in arrays):
-        for parameter in [one for one in parameters if one not in held]:
+    for dtype in dict.fromkeys(array.values.dtype for array in arrays):
+        for parameter in [candidate for candidate in parameters if candidate not in held]:
             values = weights[parameter].to(getattr(torch, dtype.name)).numpy()
             if candidates := names[_fingerprint_array(values)]:
                 held[parameter] = candidates.pop(0)
     # A parameter that began at zero also equals its change, in a reply that has only differences.
-    if len(held) < len(parameters) <= len(arrays) and all(one.began_at_zero for one in held):
+    if len(held) < len(parameters) <= len(arrays) and all(
+        parameter.began_at_zero for parameter in held
+    ):
         return {}
     return held
 

@@ -125,7 +125,7 @@ def summarize_values(codec: TensorSignsCodec, values: Tensor, *, masks_zeros: bo
 
 def make_payload(codec: TensorSignsCodec, summary: Sequence[Tensor]) -> bytes:
     """Return the payload of `codec.encode_residual`, given `summarize_values` on the host."""
-    sums, bits, *masks = (one.numpy() for one in summary)
+    sums, bits, *masks = (tensor.numpy() for tensor in summary)
     mask = b""
     if masks:
         count = int(np.count_nonzero(np.unpackbits(masks[0])))
@@ -170,9 +170,13 @@ async def load_payloads(
             loaded.append(LoadedPayload(tensors, scales))
         else:
             loaded.append(LoadedPayload(tensors + _wrap_scales(scales), None))
-    copies = iter(await request_copies([part for one in loaded for part in one.tensors], device))
-    for one in loaded:
-        one.tensors[:] = islice(copies, len(one.tensors))
+    copies = iter(
+        await request_copies(
+            [part for loaded_payload in loaded for part in loaded_payload.tensors], device
+        )
+    )
+    for loaded_payload in loaded:
+        loaded_payload.tensors[:] = islice(copies, len(loaded_payload.tensors))
     return loaded
 
 

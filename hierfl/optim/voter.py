@@ -149,7 +149,7 @@ def cast_ballot(
         if is_finite:
             encoded = iter(encode([*filter(has_gradient, parameters)], place, memory.next_step))
             ballot.optimizer.tensors.extend(
-                next(encoded) if has_gradient(one) else b"" for one in parameters
+                next(encoded) if has_gradient(parameter) else b"" for parameter in parameters
             )
             del encoded  # the ballot has copies
         if (answer := channel.exchange_ballot(ballot)) is None:
@@ -170,17 +170,22 @@ def has_gradient(parameter: Tensor) -> bool:
 
 def have_finite_gradients(parameters: Sequence[Tensor]) -> bool:
     """Return whether all gradients that there are can vote; see `are_finite`."""
-    return are_finite(one.grad for one in parameters if one.grad is not None)
+    return are_finite(parameter.grad for parameter in parameters if parameter.grad is not None)
 
 
 def _describe_optimizer(
     ballot: pb.OptimizerBallot, rule: str, parameters: Sequence[Tensor]
 ) -> None:
     # A lazy module that the model has not called has no shape.
-    shapes = tuple((0,) if is_lazy(one) else tuple(view_as_real(one).shape) for one in parameters)
+    shapes = tuple(
+        (0,) if is_lazy(parameter) else tuple(view_as_real(parameter).shape)
+        for parameter in parameters
+    )
     ballot.rule = rule
     ballot.layout = Layout(tuple(map(str, range(len(shapes)))), shapes).to_json()
-    ballot.checksum = compute_checksum(one for one in parameters if not is_lazy(one))
+    ballot.checksum = compute_checksum(
+        parameter for parameter in parameters if not is_lazy(parameter)
+    )
 
 
 def warn_of_lone_steps() -> None:

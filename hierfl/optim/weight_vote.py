@@ -124,7 +124,9 @@ class _VotingTensor:
         ]
         del change  # or a GPU would hold the changes of all tensors at once
         lowest, highest, *summary = await request_copies(results, HOST)
-        if not all(abs(float(one)) <= tensor_bits.MAX_GRADIENT for one in (lowest, highest)):
+        if not all(
+            abs(float(extreme)) <= tensor_bits.MAX_GRADIENT for extreme in (lowest, highest)
+        ):
             return False
         self.ballot = tensor_bits.make_payload(codec, summary)
         return True
@@ -211,7 +213,7 @@ class WeightVoter(StepWatcher):
         self.channel.check_permission()
         if not self._due_steps:
             return
-        held = [one for one in parameters if one.key in self._facts.names]
+        held = [parameter for parameter in parameters if parameter.key in self._facts.names]
         for parameter, weights in step_watcher.copy_weights_to_host(held).items():
             positions = self._free_positions[self._facts.names[parameter.key]]
             for position in positions:
@@ -234,11 +236,13 @@ class WeightVoter(StepWatcher):
     def prepare_step(self, parameters: Sequence[WatchedParameter]) -> None:
         self._undo_check.compare_weights()
         if self._due_steps and self._step + 1 == self._due_steps[-1]:
-            self._undo_check.note_before([one.tensor for one in parameters if one in self._tensors])
+            self._undo_check.note_before(
+                [parameter.tensor for parameter in parameters if parameter in self._tensors]
+            )
 
     def handle_step(self, parameters: tuple[WatchedParameter, ...]) -> None:
         self._group_by_step.append(self._groups.setdefault(parameters, len(self._groups)))
-        if not any(one.key in self._facts.names for one in parameters):
+        if not any(parameter.key in self._facts.names for parameter in parameters):
             return
         self._step += 1
         self._apply_decisions(parameters)
@@ -255,7 +259,9 @@ class WeightVoter(StepWatcher):
         weight = step_watcher.read_reply_weight(reply, self.channel.strategy.weight_key)
         facts = TrainingFacts(1.0 if weight is None else weight)
         facts.names = {parameter.key: name for parameter, name in held.items()}
-        groups = [[one.key for one in group if one in held] for group in self._groups]
+        groups = [
+            [parameter.key for parameter in group if parameter in held] for group in self._groups
+        ]
         counted = [group for group in self._group_by_step if groups[group]]
         last_steps = {group: step for step, group in enumerate(counted, 1)}
         for group in sorted(last_steps, key=last_steps.__getitem__):
@@ -280,21 +286,21 @@ class WeightVoter(StepWatcher):
     def _apply_decisions(self, parameters: Sequence[WatchedParameter]) -> None:
         # An optimizer may list a tied parameter twice.
         tensors = filter(None, map(self._tensors.get, dict.fromkeys(parameters)))
-        run_together(one.apply_decision() for one in tensors if one.decision)
+        run_together(tensor.apply_decision() for tensor in tensors if tensor.decision)
 
     def _vote(self) -> None:
         """Send a ballot, and wait for the decision; leave if no further vote can gain anything."""
-        seen = {one.key for one in self.list_trained_parameters()}
+        seen = {parameter.key for parameter in self.list_trained_parameters()}
         if not self._tensors and seen.issuperset(self._facts.names):
             self._leave_vote()
             return
         # A tensor that takes no further step could not take its decision.
         tensors = [
-            one
-            for one in self._tensors.values()
-            if one.parameter.steps and one.last_step >= self._step and not one.decision
+            tensor
+            for tensor in self._tensors.values()
+            if tensor.parameter.steps and tensor.last_step >= self._step and not tensor.decision
         ]
-        if not all(run_together(one.encode_change() for one in tensors)):
+        if not all(run_together(tensor.encode_change() for tensor in tensors)):
             self._leave_vote(VoteFinding.NOT_FINITE)
             return
         place = self.channel.join_vote()
@@ -320,7 +326,7 @@ class WeightVoter(StepWatcher):
         for tensor in tensors:
             payloads[tensor.position] = tensor.ballot
         due = self._due_steps
-        is_last = not due or any(one.last_step < due[-1] for one in tensors)
+        is_last = not due or any(tensor.last_step < due[-1] for tensor in tensors)
         ballot = pb.OptimizerBallot(tensors=payloads, weight=self._facts.weight, is_last=is_last)
         if len(due) == self._votes - 1:
             self._describe_arrays(ballot)
@@ -329,16 +335,18 @@ class WeightVoter(StepWatcher):
     def _describe_arrays(self, ballot: pb.OptimizerBallot) -> None:
         """List all arrays, so that a position means the same at nodes that train other ones."""
         arrays = self.request_arrays
-        labels = tuple(f"{one.record}[{one.name!r}]" for one in arrays)
+        labels = tuple(f"{array.record}[{array.name!r}]" for array in arrays)
         ballot.rule = RULE
-        ballot.layout = Layout(labels, tuple(one.values.shape for one in arrays)).to_json()
+        ballot.layout = Layout(labels, tuple(array.values.shape for array in arrays)).to_json()
         # The values of a record without a voting array may differ from node to node.
         names = {*self._facts.names.values()}
-        models = {one.record for one in arrays if one.name in names}
+        models = {array.record for array in arrays if array.name in names}
         for array in arrays:
             if array.record in models:
                 ballot.checksum = zlib.crc32(array.values.ravel().data, ballot.checksum)
 
     def _leave_vote(self, *findings: VoteFinding) -> None:
         self._due_steps = []
-        self.channel.leave_vote(pb.OptimizerDeparture(findings=[one.name for one in findings]))
+        self.channel.leave_vote(
+            pb.OptimizerDeparture(findings=[finding.name for finding in findings])
+        )

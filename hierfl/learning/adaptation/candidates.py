@@ -145,7 +145,10 @@ class CandidateTrainer:
         if "alone" in scores:
             verdict = 0 if kind == "alone" else judge.compare(scores["used"], scores["alone"])
             counts[{1: "better", 0: "level", -1: "worse"}[verdict]] = 1
-        totals = {name: EvaluationSums(one.add_blocks(), math.nan) for name, one in scores.items()}
+        totals = {
+            name: EvaluationSums(block_sums.add_blocks(), math.nan)
+            for name, block_sums in scores.items()
+        }
         sums = AdaptationSums(totals, counts)
         if kind == "common":
             return ChosenModel(kind, self._common, [], sums)
@@ -155,8 +158,8 @@ class CandidateTrainer:
     def _measure_false_alarms(self, stages: Mapping[str, TrainingStages]) -> ChosenModel:
         """Keep the common model: one with a lower error may merely copy its inputs, faults too."""
         totals = {
-            name: EvaluationSums(score_best_stage(one).add_blocks(), math.nan)
-            for name, one in stages.items()
+            name: EvaluationSums(score_best_stage(model_stages).add_blocks(), math.nan)
+            for name, model_stages in stages.items()
         }
         totals["used"] = totals["common"]
         calibration = calibrate_device(self._trainer, self._config.evaluate.false_alarms)
@@ -292,8 +295,8 @@ def summarize_adaptation(task: Task, sums: AdaptationSums, devices: int) -> Adap
         samples=round(float(common["examples"])),
         metric=judge.metric,
         metrics={
-            name: {**judge.compute(one.sums)}
-            for name, one in sums.evaluations.items()
+            name: {**judge.compute(evaluation.sums)}
+            for name, evaluation in sums.evaluations.items()
             if name != ALARMS
         },
         false_alarms=_summarize_alarms(task.config, sums.evaluations.get(ALARMS)),

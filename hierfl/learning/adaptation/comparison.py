@@ -145,7 +145,9 @@ class ModelJudge:
         """Return `_rate` of all k blocks, and then of all but one in turn, [1 + k, 2]."""
         total = sums.add_blocks()
         blocks = map(sums.get_block, range(len(sums)))
-        subsets = ({name: np.asarray(total[name] - one[name]) for name in total} for one in blocks)
+        subsets = (
+            {name: np.asarray(total[name] - block[name]) for name in total} for block in blocks
+        )
         return np.stack([*map(self._rate, [total, *subsets])])
 
     def _rate(self, total: NamedSums) -> Float64:

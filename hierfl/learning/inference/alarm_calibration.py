@@ -189,7 +189,9 @@ def _drop_wild_samples(parts: Sequence[SampleSet], size: int) -> list[SampleSet]
     kept = [torch.ones(len(part), dtype=torch.bool) for part in parts]
     for chosen in zip(*portions, strict=True):
         batches = [part.get_batch(at) for part, at in zip(parts, chosen, strict=True) if len(at)]
-        inputs = torch.cat([one[0] if isinstance(one, tuple | list) else one for one in batches])
+        inputs = torch.cat(
+            [batch[0] if isinstance(batch, tuple | list) else batch for batch in batches]
+        )
         is_wild = torch.from_numpy(find_wild_samples(inputs.numpy()))
         for mask, at, wild in zip(
             kept, chosen, torch.split(is_wild, [*map(len, chosen)]), strict=True

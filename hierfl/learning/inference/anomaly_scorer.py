@@ -68,7 +68,9 @@ class AnomalyScorer:
 
     def to_json(self) -> dict[str, Any]:
         """Return the attributes as numbers and lists."""
-        stored = {name: one.tolist() for name, one in vars(self).items() if name != RECENT_PAST_KEY}
+        stored = {
+            name: tensor.tolist() for name, tensor in vars(self).items() if name != RECENT_PAST_KEY
+        }
         return stored | ({RECENT_PAST_KEY: self.recent_past.to_json()} if self.recent_past else {})
 
     def score_batch(

@@ -268,11 +268,13 @@ class BasePredictor(ABC):
     def _index_series(self, columns: Mapping[str, Any], count: int) -> TimeSeriesIndex:
         """Return the time series that the rows of a table in memory belong to."""
         full_columns = {
-            k: one for k, one in columns.items() if np.array(one, object).shape == (count,)
+            name: column
+            for name, column in columns.items()
+            if np.array(column, object).shape == (count,)
         }
         cells = [*full_columns.values()]
         series = TimeSeriesIndex(self.csv_settings, self.window if self.window > 1 else None)
-        sample = [_cells_to_strings(islice(one, DIALECT_SAMPLE_LINES)) for one in cells]
+        sample = [_cells_to_strings(islice(column, DIALECT_SAMPLE_LINES)) for column in cells]
         groups = series.select_columns("the table", [*full_columns], sample)
         series.add_rows(
             Path("the table"),

@@ -350,7 +350,11 @@ def _remove_debug_notes(model: Any) -> None:
     graphs = [model.graph, *model.functions.values()]
     for graph in graphs:  # the list grows by the branches of conditions and the bodies of loops
         for node in graph:
-            graphs += [one.value for one in node.attributes.values() if one.type.name == "GRAPH"]
+            graphs += [
+                attribute.value
+                for attribute in node.attributes.values()
+                if attribute.type.name == "GRAPH"
+            ]
         for part in (graph, *graph):
             part.metadata_props.clear()
             part.doc_string = None

@@ -82,7 +82,9 @@ class LogCalibrator:
 
     def _fit_scorer(self, inputs: Array, averages: Array, past: RecentPast | None) -> AnomalyScorer:
         inputs = _drop_wild(inputs)
-        errors = [self.task.scores(self.model.module, one)["mse"] for one in self._split(inputs)]
+        errors = [
+            self.task.scores(self.model.module, batch)["mse"] for batch in self._split(inputs)
+        ]
         rows = torch.from_numpy(_drop_wild(inputs.reshape(-1, inputs.shape[-1])))
         scorer = AnomalyScorer.fit(rows, float(torch.cat(errors).mean()))
         if past is None:
@@ -92,7 +94,9 @@ class LogCalibrator:
         return replace(scorer, recent_past=past)
 
     def _score(self, scorer: AnomalyScorer, inputs: Array, averages: Array) -> Array:
-        parts = [scorer.score_batch(self.model.module, one)["mse"] for one in self._split(inputs)]
+        parts = [
+            scorer.score_batch(self.model.module, batch)["mse"] for batch in self._split(inputs)
+        ]
         scores: Array = torch.cat(parts).cpu().double().numpy()
         if scorer.recent_past is not None:
             scores = np.maximum(scores, scorer.recent_past.score_averages(averages)[0])

@@ -213,7 +213,7 @@ class CsvScorer:
             rows = np.concatenate([self._earlier_rows, *map(self._convert_rows, blocks)])
             for block in blocks:
                 self._series.add_rows(block.path, *block.texts[:-1])
-            is_missing = np.vstack([self._was_missing, *(np.isnan(one.rows) for one in blocks)])
+            is_missing = np.vstack([self._was_missing, *(np.isnan(block.rows) for block in blocks)])
             is_one_file = all(block.path == blocks[0].path for block in blocks)
             source = blocks[0].path if is_one_file else Path("the files")
             is_silent = self._model.find_silent_rows(

@@ -82,7 +82,11 @@ class TorchPredictor(BasePredictor):
         if facts.input_kind == "texts" and isinstance(data, str):
             data = [data]
         is_only_column = len(facts.sources) == len(facts.texts) == 1
-        if is_only_column and isinstance(data, list) and all(isinstance(one, str) for one in data):
+        if (
+            is_only_column
+            and isinstance(data, list)
+            and all(isinstance(text, str) for text in data)
+        ):
             data = {facts.texts[0]: data}
         return super().scores(data)
 

@@ -90,8 +90,10 @@ class RecentPast:
             past = _trace_back(chosen, previous, self.rows)[:, 1:]
             ordered = np.sort(np.where(past[..., None] < 0, np.inf, wandering[past]), 1)
             counts = (past >= 0).sum(1)
-            each = np.arange(len(chosen))
-            levels[chosen] = (ordered[each, (counts - 1) // 2] + ordered[each, counts // 2]) / 2
+            row_indices = np.arange(len(chosen))
+            levels[chosen] = (
+                ordered[row_indices, (counts - 1) // 2] + ordered[row_indices, counts // 2]
+            ) / 2
         deviations: Array = values - self.centre
         deviations[:, self.followed] = wandering - levels
         return deviations

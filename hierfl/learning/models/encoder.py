@@ -74,7 +74,7 @@ def _load_encoder_cached(name: str, resolved_source: object) -> PretrainedEncode
 def _load_user_encoder(name: str) -> PretrainedEncoder:
     match call_user_function(name, ENCODER_KEY):
         case nn.Module() as module, prepare if callable(prepare):
-            return PretrainedEncoder(module, lambda one: default_collate([prepare(one)]))
+            return PretrainedEncoder(module, lambda sample: default_collate([prepare(sample)]))
     raise ConfigError(ENCODER_KEY, f"{name} must return a module and a preprocessing function")
 
 

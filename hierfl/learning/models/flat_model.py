@@ -219,7 +219,7 @@ class FlatModel:
         parts = self.buffer_layout.views(flat)
         buffers = [current[name] for name in parts]
         values = [*map(_convert_like, parts.values(), buffers)]
-        values = copy_together(values, [one.device for one in buffers])
+        values = copy_together(values, [buffer.device for buffer in buffers])
         for buffer, value in zip(buffers, values, strict=True):
             # A file cannot store tensors that share their memory, as those of one copy do.
             buffer.data = value if value.is_cpu else value.clone()
@@ -238,7 +238,7 @@ class FlatModel:
         """Set the personal parameters from float32 [p]."""
         parameters = [*self._personal_parameters.values()]
         values = [*map(torch.tensor, self.personal_layout.views(flat).values())]
-        values = copy_together(values, [one.device for one in parameters])
+        values = copy_together(values, [parameter.device for parameter in parameters])
         with torch.no_grad():
             for parameter, value in zip(parameters, values, strict=True):
                 parameter.copy_(value)

@@ -213,7 +213,7 @@ def list_network_files(folder: Path) -> list[str]:
     paths = sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*"))
 
     def match_paths(patterns: Sequence[str]) -> list[str]:
-        return [path for path in paths if any(fnmatchcase(path, one) for one in patterns)]
+        return [path for path in paths if any(fnmatchcase(path, pattern) for pattern in patterns)]
 
     pickled_weights = [] if match_paths(["*.safetensors"]) else ["*.bin", "*.pth"]
     return [

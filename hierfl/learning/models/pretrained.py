@@ -213,7 +213,7 @@ def _load_timm_encoder(folder: Path) -> PretrainedEncoder:
     )
     mode = "L" if channels == 1 else "RGB"
     return PretrainedEncoder(
-        module, lambda one: transform(_to_pil_image(one, mode))[None], "pixels", preprocessor
+        module, lambda image: transform(_to_pil_image(image, mode))[None], "pixels", preprocessor
     )
 
 
@@ -241,8 +241,8 @@ def _load_vision_encoder(folder: Path) -> PretrainedEncoder:
     if report["missing_keys"]:  # a classifier was trained on the first token, without this layer
         model.pooler = None
 
-    def prepare(one: torch.Tensor) -> Any:
-        return processor(_to_pil_image(one, "RGB"), return_tensors="pt")["pixel_values"]
+    def prepare(image: torch.Tensor) -> Any:
+        return processor(_to_pil_image(image, "RGB"), return_tensors="pt")["pixel_values"]
 
     module = _PooledVisionModule(getattr(model, "vision_model", model).float())
     settings = processor.to_dict()

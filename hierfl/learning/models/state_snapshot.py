@@ -192,12 +192,16 @@ class StateSnapshot:
     ) -> list[tuple[str, torch.Tensor]]:
         """Return the tensors that were changed in place, with their names."""
         records = (record for record in self._tensors if record.name not in ignored)
-        return [(one.name, one.tensor) for one in records if one.has_changed(is_thorough)]
+        return [
+            (record.name, record.tensor) for record in records if record.has_changed(is_thorough)
+        ]
 
     def find_replaced(self) -> dict[str, Any]:
         """Return the attributes that were set, and the containers with other items, by name."""
         found = {name: now.get(key) for name, key, now, _ in self._iter_replaced_attributes()}
-        return found | {one.name: one.container for one in self._containers if one.has_changed()}
+        return found | {
+            record.name: record.container for record in self._containers if record.has_changed()
+        }
 
     def summarize_changes(self, selects: Callable[[str], bool]) -> dict[str, object]:
         """Return `summarize_value` of what was set or written to, for the selected names."""
@@ -261,14 +265,14 @@ class StateSnapshot:
 
     def _add_contents(self, name: str, value: Any, budget: Iterator[int]) -> None:
         if isinstance(value, tuple):
-            for item in value[:MAX_ITEMS]:
-                self._add_value(name, item, budget)
+            for member in value[:MAX_ITEMS]:
+                self._add_value(name, member, budget)
         elif isinstance(value, _CONTAINER_TYPES):
             record = _ContainerRecord(name, value, self._copies_long_containers)
             self._containers.append(record)
             if record.items and len(value) <= MAX_ITEMS:
-                for item in record.items:
-                    self._add_value(name, item, budget)
+                for member in record.items:
+                    self._add_value(name, member, budget)
         elif _can_hold_state(value):
             self._add_attributes(f"{name}.", vars(value), budget)
 
@@ -315,7 +319,7 @@ def summarize_value(value: Any, depth: int = 8) -> object:
     if type(value) in _SCALAR_TYPES:
         return repr(value)
     if depth and isinstance(value, (tuple, *_CONTAINER_TYPES)):
-        return [summarize_value(item, depth - 1) for item in _list_items(value)]
+        return [summarize_value(member, depth - 1) for member in _list_items(value)]
     if depth and (isinstance(value, nn.Module) or _can_hold_state(value)):
         return summarize_value(vars(value), depth - 1)
     return type(value)
@@ -340,9 +344,12 @@ def _can_hold_state(value: Any) -> bool:
         return False
     if is_user_class(kind) or kind is SimpleNamespace:
         return True
-    firsts = (one[0] if type(one) is list and one else one for one in attributes.values())
+    firsts = (
+        attribute[0] if type(attribute) is list and attribute else attribute
+        for attribute in attributes.values()
+    )
     return kind.__module__ != "builtins" and any(
-        isinstance(one, torch.Tensor | nn.Module) for one in firsts
+        isinstance(first, torch.Tensor | nn.Module) for first in firsts
     )
 
 

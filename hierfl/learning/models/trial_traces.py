@@ -29,7 +29,7 @@ def record_undone_traces(module: nn.Module) -> Iterator[None]:
     }
     for layer, former in buffers.items():
         now = dict(layer._buffers.items())
-        if undone := {key: one for key, one in former.items() if now.get(key) is not one}:
+        if undone := {key: buffer for key, buffer in former.items() if now.get(key) is not buffer}:
             _undone_buffers[layer] = undone
 
 

@@ -213,7 +213,7 @@ def _read_weights_file(path: Path, key: str) -> object:
 
 
 def _make_legacy_format_error(path: Path, key: str) -> ConfigError:
-    old, new = (json.dumps(str(one)) for one in (path, path.with_stem(f"{path.stem}-new")))
+    old, new = (json.dumps(str(file)) for file in (path, path.with_stem(f"{path.stem}-new")))
     code = f"import torch; torch.save(torch.load({old}, weights_only=False), {new})"
     return ConfigError(
         key,

@@ -51,7 +51,7 @@ def copy_together(tensors: Sequence[Tensor], devices: Sequence[torch.device]) ->
         for group in _split_by_size(tensors, indices):
             flat = [tensors[index].reshape(-1) for index in group]
             joined = flat[0] if len(flat) == 1 else torch.cat(flat)
-            parts = joined.to(device).split_with_sizes([len(one) for one in flat])
+            parts = joined.to(device).split_with_sizes([len(vector) for vector in flat])
             for index, part in zip(group, parts, strict=True):
                 results[index] = part.view(tensors[index].shape)
     return results
@@ -101,7 +101,7 @@ def run_together(coroutines: Iterable[Coroutine[Any, Any, ResultT]]) -> list[Res
     while paused:
         waiting = paused.copy()
         paused.clear()
-        requested = [(one, device) for _, _, (tensors, device) in waiting for one in tensors]
+        requested = [(tensor, device) for _, _, (tensors, device) in waiting for tensor in tensors]
         copies = iter(copy_together(*zip(*requested, strict=True)))
         for index, coroutine, (tensors, _) in waiting:
             resume(index, coroutine, [*islice(copies, len(tensors))])

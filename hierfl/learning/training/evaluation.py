@@ -354,7 +354,9 @@ class BatchEvaluator:
         module = self._model.module
         if not (self._is_watching or self._needs_training_mode):
             return self._task.loss(module, batch).cpu().double()
-        of_task = StateSnapshot({"task": self._task}, MAX_RESTORED_BYTES, lambda one: one is module)
+        of_task = StateSnapshot(
+            {"task": self._task}, MAX_RESTORED_BYTES, lambda part: part is module
+        )
         networks = _count_networks(self._task)
         try:
             return self._task.loss(module, batch).cpu().double()

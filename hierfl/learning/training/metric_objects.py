@@ -91,7 +91,7 @@ def find_batch_results(task: object, sums: Mapping[str, torch.Tensor]) -> list[s
     if not results or sums["examples"] == 1:
         return []
     values = {
-        name: float(one) for name, one in sums.items() if name not in metrics and not one.ndim
+        name: float(total) for name, total in sums.items() if name not in metrics and not total.ndim
     }
     # A count can equal a result of 0 or 1 by chance.
     return [name for name, value in values.items() if value in results and not value.is_integer()]

@@ -77,7 +77,9 @@ def match_model(stored: StoredModel, config: Config, task: Task, facts: Facts) -
         match.inputs = _match_inputs(stored, config, facts, match)
     if stored.config.data.transforms != config.data.transforms:
         match.losses.append("data.transforms has changed")
-    before, now = (one.data.get_horizon(bool(facts.labels)) for one in (stored.config, config))
+    before, now = (
+        run_config.data.get_horizon(bool(facts.labels)) for run_config in (stored.config, config)
+    )
     if before != now:
         match.losses.append(f"it has learnt with data.horizon: {before}, not {now}")
     if isinstance(task, Reconstruction):
@@ -160,7 +162,7 @@ def _match_inputs(stored: StoredModel, config: Config, facts: Facts, match: Mode
     former = stored.facts
     assert facts.shape and former.shape
     _check_same_encoder(former, facts)
-    before, now = (one.data.dataset.sound for one in (stored.config, config))
+    before, now = (run_config.data.dataset.sound for run_config in (stored.config, config))
     if before and now and before.max_frequency != now.max_frequency:
         raise ConversionError(
             f"its bands end at {before.max_frequency} Hz, and data.dataset.sound.max_frequency is "
@@ -170,8 +172,8 @@ def _match_inputs(stored: StoredModel, config: Config, facts: Facts, match: Mode
         raise ConversionError(f"it needs data.dataset.sound.levels: {levels}")
     positions = torch.arange(math.prod(former.shape)).reshape(former.shape)
     are_tables = len(facts.shape) == len(former.shape) <= 2 and all(
-        len(one.columns) == shape[-1]
-        for one, shape in ((facts, facts.shape), (former, former.shape))
+        len(summary.columns) == shape[-1]
+        for summary, shape in ((facts, facts.shape), (former, former.shape))
     )
     if are_tables:
         columns = torch.tensor(_match_columns(former, facts, match))
@@ -196,7 +198,9 @@ def _match_inputs(stored: StoredModel, config: Config, facts: Facts, match: Mode
 
 
 def _check_same_encoder(former: Facts, facts: Facts) -> None:
-    before, now = (one.encoding.weights if one.encoding else "none" for one in (former, facts))
+    before, now = (
+        summary.encoding.weights if summary.encoding else "none" for summary in (former, facts)
+    )
     # A table that gains or loses its text columns is matched by the names of the others.
     if before != now and not ("none" in (before, now) and former.columns and facts.columns):
         raise ConversionError(f"it has learnt with another data.encoder: {before}, not {now}")
@@ -234,7 +238,7 @@ def _align_latest_steps(sources: torch.Tensor, steps: int, match: ModelMatch) ->
 def _match_classes(former: Facts, facts: Facts, match: ModelMatch) -> ValueMap | None:
     if former.labels == facts.labels:
         return None
-    former_names, names = (_list_class_names(one) for one in (former, facts))
+    former_names, names = (_list_class_names(summary) for summary in (former, facts))
     # A data set's `classes` are names for the numbers that the other side has.
     if not former.class_names and facts.has_dataset_numbers:
         names = [*map(str, range(facts.classes))]
@@ -272,10 +276,12 @@ def _match_targets(
 
 
 def _find_target_sources(stored: StoredModel, config: Config, facts: Facts) -> list[int]:
-    count, former_count = (math.prod(one.target_shape or ()) for one in (facts, stored.facts))
+    count, former_count = (
+        math.prod(summary.target_shape or ()) for summary in (facts, stored.facts)
+    )
     if stored.facts.labels:
         return [ABSENT_COLUMN] * count
-    names, former_names = (_get_target_names(one) for one in (config, stored.config))
+    names, former_names = (_get_target_names(run_config) for run_config in (config, stored.config))
     return _match_names(names, former_names, count, former_count)
 
 

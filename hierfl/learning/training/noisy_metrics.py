@@ -45,7 +45,9 @@ def sum_limited_values(
     limits: Mapping[str, float], samples: Iterable[Mapping[str, float]]
 ) -> Float64:
     """Return the sum of each metric in `limits` over the samples, each in [-1, 1]; NaN counts 1."""
-    shares = np.array([[one[name] / limit for name, limit in limits.items()] for one in samples])
+    shares = np.array(
+        [[sample[name] / limit for name, limit in limits.items()] for sample in samples]
+    )
     return np.asarray((2 * np.nan_to_num(shares, nan=1.0).clip(0, 1) - 1).sum(0))
 
 

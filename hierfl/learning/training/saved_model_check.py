@@ -53,7 +53,10 @@ class SavedModelCheck:
     def list_warnings(self, model: FlatModel, samples: SampleSet) -> list[str]:
         """Return a warning if the two models' metrics differ on a few prepared samples."""
         if (
-            sum(one.numel() * one.element_size() for one in model.module.parameters())
+            sum(
+                parameter.numel() * parameter.element_size()
+                for parameter in model.module.parameters()
+            )
             > MAX_REBUILT_BYTES
         ):
             return []

@@ -91,14 +91,16 @@ class StateWatcher:
         module = model.module
         parameters = dict(module.named_parameters())
         self._trained = {name: parameters[name] for name in model.layout.names}
-        self._trained_ids = {id(one) for one in parameters.values() if one.requires_grad}
+        self._trained_ids = {
+            id(parameter) for parameter in parameters.values() if parameter.requires_grad
+        }
         self._named: set[tuple[str, str]] = set()
         self._ignored = {*model.buffer_layout.names}
         self._harmless: set[str] = set()
         self._last_leaves: list[torch.Tensor] = []
         found = _find_global_state(task, module)
         self._global_containers = {
-            name: one for name, one in found.items() if not torch.is_tensor(one)
+            name: state for name, state in found.items() if not torch.is_tensor(state)
         }
         own_ids = {*map(id, module.modules())}
         self._snapshot = StateSnapshot(
@@ -123,7 +125,7 @@ class StateWatcher:
 
     def check_weights(self, marks: tuple[list[int], np.ndarray]) -> None:
         """Name the trained parameters that were written to since `mark_weights`, or frozen."""
-        names = [name for name, one in self._trained.items() if not one.requires_grad]
+        names = [name for name, parameter in self._trained.items() if not parameter.requires_grad]
         pointers, values = self.mark_weights()
         is_same = pointers == marks[0] and values.tobytes() == marks[1].tobytes()
         if not is_same and self._model.device.type == "cpu":  # cuDNN moves an LSTM's parameters
@@ -141,7 +143,7 @@ class StateWatcher:
         for leaf in leaves:
             name = self._snapshot.find_name(leaf)
             # Inputs get gradients too, as in a gradient penalty, but are new in each step.
-            is_lasting = any(leaf is one for one in self._last_leaves)
+            is_lasting = any(leaf is last_leaf for last_leaf in self._last_leaves)
             if name or is_lasting or isinstance(leaf, nn.Parameter):
                 names.append(name or f"a tensor {list(leaf.shape)} outside the model")
         self._last_leaves = leaves
@@ -279,15 +281,15 @@ def _find_unsaved_state(module: nn.Module, trained: dict[str, nn.Parameter]) -> 
     """Return the extra states that are no tensors, and trained parameters that are left out."""
     state = module.state_dict()
     pointers = {
-        one.data_ptr()
-        for one in state.values()
-        if isinstance(one, torch.Tensor) and one.layout == torch.strided
+        tensor.data_ptr()
+        for tensor in state.values()
+        if isinstance(tensor, torch.Tensor) and tensor.layout == torch.strided
     }
     names = [name for name, value in state.items() if not isinstance(value, torch.Tensor)]
     return names + [
         name
-        for name, one in trained.items()
-        if name not in state and one.data_ptr() not in pointers
+        for name, parameter in trained.items()
+        if name not in state and parameter.data_ptr() not in pointers
     ]
 
 
@@ -299,7 +301,7 @@ def _iter_graph_leaves(loss: torch.Tensor) -> Iterator[torch.Tensor]:
         inputs = node.next_functions
         if not inputs and hasattr(node, "variable"):
             yield node.variable
-        for one, _ in inputs:
-            if one is not None and one not in seen:
-                seen.add(one)
-                pending.append(one)
+        for input_node, _ in inputs:
+            if input_node is not None and input_node not in seen:
+                seen.add(input_node)
+                pending.append(input_node)

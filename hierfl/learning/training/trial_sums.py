@@ -58,7 +58,7 @@ class TrialSums:
                 sums = compute_metric_sums(task, model, self._samples)
                 # It may empty a global list of predictions, which the next evaluation would count.
                 with OptionalTrial("compute"):
-                    compute_metrics(task, {name: one.clone() for name, one in sums.items()})
+                    compute_metrics(task, {name: total.clone() for name, total in sums.items()})
                 return sums
         finally:
             model.changed_by_evaluation = changed  # only a run's own evaluations count

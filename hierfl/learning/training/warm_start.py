@@ -76,7 +76,9 @@ def use_former_scaling(config: Config, trainer: DeviceTrainer, folder: Path) -> 
 
 
 def _has_other_numbered_classes(former: Facts, facts: Facts) -> bool:
-    are_numbered = all(one.labels and isinstance(one.labels[0], int) for one in (former, facts))
+    are_numbered = all(
+        summary.labels and isinstance(summary.labels[0], int) for summary in (former, facts)
+    )
     if former.numbering and facts.numbering and former.class_names and facts.class_names:
         are_numbered = bool(find_common_order(former.class_names, facts.class_names))
     return are_numbered and former.labels != facts.labels
