@@ -1,5 +1,8 @@
 """Keeps one copy of the user's code for a command, so that later edits do not reach its runs.
 
+An experiment starts its runs over hours, while the user may go on editing. So each file of the
+user's code is read once, and kept in memory.
+
 A module is imported from the copy, but keeps its `__file__`: the user's code may look for data
 beside itself, which a copy in another folder would lack.
 """
@@ -58,7 +61,7 @@ class CodeCopy(MetaPathFinder):
             self._names_by_folder.setdefault(str(place.parent), set()).add(place.name)
 
     def serialize(self) -> bytes:
-        """Return the content of a file for `load`."""
+        """Return the copy as bytes, which `load` reads back from a file."""
         texts = {path: content.decode("latin-1") for path, content in self._contents.items()}
         return json.dumps(texts).encode()
 
@@ -78,10 +81,12 @@ class CodeCopy(MetaPathFinder):
         """Find a module as Python does; a module whose file was copied is loaded from the copy."""
         if copied := self._find_copied_module(fullname, [*(sys.path if path is None else path)]):
             return copied
-        # Another finder, such as that of an editable installation, may lead to a copied file.
+        # Another finder, such as the finder of an editable installation, may lead to a copied file.
         finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
         specs = (
-            one.find_spec(fullname, path, target) for one in finders if hasattr(one, "find_spec")
+            finder.find_spec(fullname, path, target)
+            for finder in finders
+            if hasattr(finder, "find_spec")
         )
         spec = next(filter(None, specs), None)
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
@@ -145,7 +150,10 @@ def freeze_user_code() -> Iterator[CodeCopy]:
 
 
 def activate_code_copy() -> CodeCopy | None:
-    """Return the copy that this process uses, after loading any that its launcher has named."""
+    """Return the copy that this process uses, after loading any that its launcher has named.
+
+    The launcher names a stored copy in `CODE_COPY_VARIABLE`. Without any copy, the result is None.
+    """
     copy = next((finder for finder in sys.meta_path if isinstance(finder, CodeCopy)), None)
     if copy is None and (file := os.environ.get(CODE_COPY_VARIABLE)):
         copy = CodeCopy()
@@ -157,7 +165,7 @@ def activate_code_copy() -> CodeCopy | None:
 def read_user_file(file: Path, *, keep: bool = True) -> bytes:
     """Return a file of the user's code, from the command's copy if there is one.
 
-    Without `keep`, a file that the copy lacks is not added to it.
+    Without `keep`, a file that the copy lacks is not added to the copy.
 
     Raises:
         OSError: if the file cannot be read.
@@ -195,7 +203,7 @@ def list_user_folder(folder: Path) -> set[str]:
 
 
 def compute_once(key: str, compute: Callable[[], _Result]) -> _Result:
-    """Return `compute()`; while a command has a copy, its first result for this key."""
+    """Return `compute()`; while a command has a copy of the code, call it once for each key."""
     copy = activate_code_copy()
     if copy is None:
         return compute()

@@ -7,14 +7,14 @@ from codecs import BOM_UTF16_BE, BOM_UTF16_LE, BOM_UTF32_BE, BOM_UTF32_LE
 def detect_encoding(first_bytes: bytes) -> str:
     r"""Return the encoding of a text that starts with these bytes: UTF-8, UTF-16 or UTF-32.
 
-    PowerShell and some spreadsheet programs write the last two, with or without a BOM.
+    PowerShell and some spreadsheet programs write UTF-16 or UTF-32, with or without a BOM.
 
     >>> tuple(map(detect_encoding, (b"\xff\xfen\0a\0m\0e\0", b"n\0a\0", b"name")))
     ('utf-16', 'utf-16-le', 'utf-8-sig')
     >>> detect_encoding(b"n\0\0\0a\0\0\0")
     'utf-32-le'
     """
-    # UTF-32 comes first, because its little-endian byte order mark begins like that of UTF-16.
+    # UTF-32 comes first, because its little-endian byte order mark begins like the mark of UTF-16.
     if first_bytes.startswith((BOM_UTF32_LE, BOM_UTF32_BE)):
         return "utf-32"
     if first_bytes.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):

@@ -53,7 +53,7 @@ class RunFiles:
     STEPS = "steps"  # the step and thread records of a run in one process
     LOGS = "logs"
     FAILURE = f"{LOGS}/failure.txt"  # why the last attempt at the run has failed
-    FORMER_FAILURE = f"{LOGS}/former-failure.txt"  # the same of an attempt before it
+    FORMER_FAILURE = f"{LOGS}/former-failure.txt"  # why an earlier attempt has failed
     HOSTS = "hosts.json"  # this and the next two are of runs with `--hosts`
     APP_FILES = "app-files"
     HOSTS_OWNER = ".hosts.owner"  # in `--out`: the name by which the hosts know its commands

@@ -47,7 +47,7 @@ MAX_PIXELS = 120_000_000
 """The maximum number of pixels of an image file."""
 
 MAX_CLIP_HOURS = 24
-"""The maximum duration of a sound file, whose size says little about it if it is compressed."""
+"""The maximum duration of a sound file, since a small compressed file can be very long."""
 
 MIN_SAMPLE_RATE = 100
 """The minimum number of samples per second of a sound file."""

@@ -33,7 +33,7 @@ def has_run_user_code() -> bool:
 
 
 def add_search_folder(folder: Path) -> None:
-    """Add a folder, such as that of a topology, to the search path for the user's modules."""
+    """Add a folder, such as a topology's folder, to the search path for the user's modules."""
     if folder in _SEARCH_FOLDERS:
         _SEARCH_FOLDERS.remove(folder)
     _SEARCH_FOLDERS.insert(0, folder)

@@ -1,7 +1,7 @@
 """Keeps the secrets of a topology out of what is shown, logged or passed on.
 
-Secret are the whole values of `SECRET_KEYS` and of options with names such as `password`, and the
-logins in any URL or connection string. All that is shared goes through `hide_value_secrets`.
+The secrets are the whole values of `SECRET_KEYS` and of options with names such as `password`, and
+the logins in any URL or connection string. All that is shared goes through `hide_value_secrets`.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ def hide_option_secrets(option: str) -> str:
 
 
 def hide_address(text: str, address: str) -> str:
-    """Return a library's message without a secret address, and without each part of it.
+    """Return a library's message without a secret address, and without any part of the address.
 
     >>> hide_address("host='db.example' has no /t0ken/api", "https://db.example/t0ken")
     "host='***' has no /***/api"

@@ -45,7 +45,8 @@ class EmptyRoleFinder:
         """Return the spec of an empty package; None unless a role of hierfl is asked for."""
         if name not in ROLE_MODULES:
             return None
-        # Finders that were added later, such as those of editable installations, come first, too.
+        # Finders that were added later, such as the finders of editable installations, come first,
+        # too.
         for finder in sys.meta_path[sys.meta_path.index(EmptyRoleFinder) + 1 :]:
             if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, None)):
                 return spec
@@ -93,7 +94,11 @@ def _iter_imported_names(code: "CodeType") -> "Iterator[str]":
     from dis import get_instructions
     from itertools import pairwise
 
-    instructions = (one for one in get_instructions(code) if one.opname != "EXTENDED_ARG")
+    instructions = (
+        instruction
+        for instruction in get_instructions(code)
+        if instruction.opname != "EXTENDED_ARG"
+    )
     for from_list, instruction in pairwise(instructions):
         if instruction.opname != "IMPORT_NAME":
             continue

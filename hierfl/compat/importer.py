@@ -91,7 +91,7 @@ def find_missing_attribute(module: ModuleType, name: str) -> object:
     """Return what a present module had under a name in an earlier release.
 
     Raises:
-        AttributeError: if it never had the name.
+        AttributeError: if the module never had the name.
     """
     # Ordinary imports ask for these two kinds, and shall not read the table.
     if name.startswith("__") or _is_submodule(module, name):

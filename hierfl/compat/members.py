@@ -1,8 +1,9 @@
 """Gives classes the former names of their methods and attributes: to read, to set and to override.
 
-The classes that users' code builds on always have them. All other names were internal, but a
-program that imports a class under its former name uses them, too. Their aliases are installed when
-a process first uses a former name, so that other processes do not pay for them.
+The classes that users' code builds on always have their former names. All other names were
+internal, but a program that imports a class under its former name uses those names, too. The
+aliases for internal names are installed when a process first uses a former name, so that other
+processes do not pay for them.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class FormerMemberAlias:
     Args:
         home: the class that has the alias.
         former: the member's former name.
-        present: its present name.
+        present: the member's present name.
         label: how the warning names the member; the same in all subclasses, so that it warns once.
     """
 
@@ -61,7 +62,7 @@ class FormerMemberAlias:
         attributes[self._former] = value
 
     def connect_subclass(self, subclass: type) -> None:
-        """Give a subclass, and each of its mixins, both names where it defines one of them."""
+        """Give a subclass, and each of its mixins, both names of a member that has only one."""
         for kind in subclass.__mro__[: subclass.__mro__.index(self._home)]:
             members = vars(kind)
             if self._former not in members and self._present in members:

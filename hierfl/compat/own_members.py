@@ -30,7 +30,9 @@ def is_own_member(subclass: type, former: str, present: str, value: Any, replace
         return True
     if former.startswith("_") and (
         kinds != {"function"}
-        or any(_uses_name(one, former) for one in vars(subclass).values() if one is not value)
+        or any(
+            _uses_name(member, former) for member in vars(subclass).values() if member is not value
+        )
     ):
         return True
     if inspect.isfunction(value) and inspect.isfunction(replaced):

@@ -20,7 +20,7 @@ def find_former_name(module: str, name: str) -> object:
     """Return what a present module had under a name, with a warning.
 
     Raises:
-        AttributeError: if the table does not have it.
+        AttributeError: if the table of former names does not have the name.
     """
     table = read_table()
     if place := table.names.get(module, {}).get(name):
@@ -75,7 +75,7 @@ class RedirectingLoader(Loader):
 
     Args:
         former: the name that is imported.
-        successor: the present name; None if no module has taken its place.
+        successor: the present name; None if no module has taken the former module's place.
     """
 
     def __init__(self, former: str, successor: str | None) -> None:
@@ -114,8 +114,8 @@ class RoleModuleLoader(RedirectingLoader):
 class FormerModuleLoader(RedirectingLoader):
     """Loads a module that is gone.
 
-    If its successor has all of its names, it is the successor itself. Otherwise, and for packages,
-    it is a module of its own, which looks each name up.
+    If the successor has all names of the former module, the import gives the successor itself.
+    Otherwise, and for packages, the import gives a separate module, which looks each name up.
     """
 
     def __init__(self, former: str, successor: str | None) -> None:
@@ -152,7 +152,7 @@ class FormerModuleLoader(RedirectingLoader):
         if name in self._removed:
             raise AttributeError(f"{self._former}.{name} was internal, and has been removed")
         if name == "__all__":
-            return [one for one in self._list_names() if not one.startswith("_")]
+            return [known for known in self._list_names() if not known.startswith("_")]
         if self._successor and not name.startswith("__"):
             successor = import_module(self._successor)
             if f"{self._former}.{name}" in read_table().names:  # a submodule with former names

@@ -1,7 +1,7 @@
 """Internal names of the first two releases that their modules' successors do not have.
 
-They were never public, and nothing has taken their place. The warning about a former module lists
-them, so that it does not promise them.
+These names were never public, and nothing has taken their place. The warning about a former module
+lists its removed names, so that the user does not look for them in the successor.
 """
 
 REMOVED_NAMES = {

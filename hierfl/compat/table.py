@@ -15,7 +15,7 @@ class FormerNameTable:
         names: former module -> former name -> `module:name` of its present place.
 
     Raises:
-        ValueError: if a line is of neither kind.
+        ValueError: if a line maps neither a module to a module nor a name to a name.
     """
 
     def __init__(self, text: str) -> None:
@@ -34,7 +34,7 @@ class FormerNameTable:
                     raise ValueError(f"not a line of the table of former names: {line!r}")
 
     def find_successor(self, module: str) -> str | None:
-        """Return the present name of a module by its own line, or that of the nearest package."""
+        """Return the present name of a module by its own line, or else by its nearest package's."""
         package = module
         while package and package not in self.modules:
             package = package.rpartition(".")[0]

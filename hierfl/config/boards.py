@@ -35,7 +35,7 @@ def list_gateway_addresses(tree: Tree) -> dict[str, str]:
 
 
 def list_boards(tree: Tree, edge: str | None = None) -> list[str]:
-    """Return the names of an edge's boards; without an edge, those of all boards."""
+    """Return the names of an edge's boards; without an edge, the names of all boards."""
     gateways = (node.gateway for *_, node in tree.inner if edge in (None, node.name))
     return [name for gateway in gateways if gateway for name in gateway.devices]
 
@@ -45,7 +45,9 @@ def check_board_names(tree: Tree) -> None:
     for key, _, _, edge in tree.inner:
         if edge.gateway is None:
             continue
-        boards = [(f"{key}.gateway.devices.{i}", one) for i, one in enumerate(edge.gateway.devices)]
+        boards = [
+            (f"{key}.gateway.devices.{i}", name) for i, name in enumerate(edge.gateway.devices)
+        ]
         check_names_known(f"device of {edge.name}", boards, [*edge.devices])
         check_no_duplicates("board", boards)
         ports = {f"{key}.gateway.serial.{name}": name for name in edge.gateway.serial}

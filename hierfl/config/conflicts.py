@@ -1,5 +1,9 @@
 """The table of features that exclude each other, and the changes that resolve all conflicts.
 
+A feature (`hierfl.config.features`) is a setting, a trait of the algorithm, or a way of running.
+Each row of `CONFLICTS` names two features that cannot be combined. One error lists all rows that
+apply, with the `--set` options that resolve them.
+
 docs/conflicts.md and the refusals of tests/truth are generated from `CONFLICTS`.
 """
 
@@ -57,9 +61,9 @@ class Conflict:
     Attributes:
         first: the feature that the remedy switches off.
         second: the feature that is kept, unless another remedy needs the first one.
-        reason: why, as a clause.
+        reason: why the features exclude each other, as a clause.
         is_fundamental: whether the pair is impossible in principle, and not only not built.
-        key: the key or option that the error names; empty: the one that the remedy changes.
+        key: the key or option that the error names; empty: the key that the remedy changes.
     """
 
     first: Feature
@@ -103,7 +107,9 @@ def _list_conflicts_of_emulation(emulated: Feature) -> list[Conflict]:
 
 def _list_conflicts_with_boards(reason: str, *features: Feature | str) -> list[Conflict]:
     """Return a row for each feature or dotted key that boards lack for the same reason."""
-    sides = (f.make_key_feature(one) if isinstance(one, str) else one for one in features)
+    sides = (
+        f.make_key_feature(feature) if isinstance(feature, str) else feature for feature in features
+    )
     return [_not_built(side, f.BOARDS, reason) for side in sides]
 
 
@@ -528,8 +534,9 @@ def check_conflicts(config: Any, *modes: RunMode, traits: frozenset[Trait] | Non
 
     Args:
         config: the configuration.
-        modes: the ways in which the caller runs it.
-        traits: those of the algorithm; None: those that a built-in one has with any options.
+        modes: the ways in which the caller runs the configuration.
+        traits: the traits of the algorithm; None: the traits that a built-in algorithm has with any
+            options.
 
     Raises:
         ConfigError: if there is a conflict.
@@ -550,9 +557,9 @@ def find_conflicts(setup: RunSetup) -> list[Conflict]:
 def resolve_conflicts(setup: RunSetup) -> tuple[KeyChanges, list[RunMode]]:
     """Return the changes of keys, and the ways of running to give up, that leave no conflict.
 
-    A remedy can remove other conflicts or cause new ones, so they are looked for after each. No
-    key is changed twice: the other feature of the row then gives way. If neither can, the result
-    is empty.
+    A remedy can remove other conflicts or cause new ones, so conflicts are looked for after each
+    remedy. No key is changed twice: the other feature of the row then gives way. If neither feature
+    can give way, the result is empty.
     """
     changes: dict[str, object] = {}
     given_up: list[RunMode] = []
@@ -560,7 +567,10 @@ def resolve_conflicts(setup: RunSetup) -> tuple[KeyChanges, list[RunMode]]:
         config = setup.config
         sides = [conflicts[0].first, conflicts[0].second]
         remedies = (side.switch_off(config) for side in sides)
-        remedy = next((one for one in remedies if one and changes.keys().isdisjoint(one)), None)
+        remedy = next(
+            (proposed for proposed in remedies if proposed and changes.keys().isdisjoint(proposed)),
+            None,
+        )
         first_way, second_way = (
             side.mode if side.mode in _COMMAND_MODES else None for side in sides
         )
@@ -601,7 +611,7 @@ def list_refused_keys(run_mode: RunMode) -> dict[str, str]:
 def _describe_remedy(changes: KeyChanges, given_up: list[RunMode]) -> str:
     lines = [*map(describe_mode_remedy, given_up), "All conflicts: `hierfl docs conflicts`."]
     if options := format_set_options(changes):
-        command = format_shell_command(*(word for one in options for word in ("--set", one)))
+        command = format_shell_command(*(word for option in options for word in ("--set", option)))
         lines.insert(0, f"Make these changes in the topology, or add: {command}")
     return "\n".join(lines)
 
@@ -614,7 +624,7 @@ def _format_value(value: object) -> str:
 
 
 def _describe_conflict(conflict: Conflict, config: Any) -> tuple[str, str]:
-    """Return the key that gives way, and what is wrong with it."""
+    """Return the key that the error about a conflict names, and what is wrong with that key."""
     first, second = (
         f"{config.algorithm.name}, {side.trait.value}" if side.trait else side.name
         for side in (conflict.first, conflict.second)

@@ -167,7 +167,7 @@ class LongTable(ConfigSection):
     """Turns files with a row for each reading into one table with a column for each sensor.
 
     Attributes:
-        time: the column of the times, or those of their parts, such as `[date, hour]`.
+        time: the column of the times, or the columns of their parts, such as `[date, hour]`.
         sensor: the column or columns that name the sensor.
         value: the column of the readings.
         step: the time between two rows of the result, such as 5min.
@@ -506,8 +506,8 @@ class Data(FormerDataKeys):
             training: a name on Hugging Face's hub such as `timm/resnet18.a1_in1k`, a folder with a
             model from there, or `module:function`. The model learns from these vectors.
         window: the number of consecutive rows of a series that make one input.
-        stride: the number of rows from the start of one window to that of the next. With classes, a
-            window then has the class of its own rows; null: a window begins at each row.
+        stride: the number of rows from the start of one window to the start of the next. With
+            classes, a window then has the class of its own rows; null: a window begins at each row.
         horizon: the number of rows from a window's last row to its target; null: 1, or 0 for
             classes with `stride` or `class_from`.
     """

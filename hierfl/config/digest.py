@@ -49,8 +49,8 @@ class ConfigDigest:
 
     Attributes:
         keys: the SHA-256 of each value, truncated to `HASH_HEX_DIGITS` digits, by dotted key. The
-            value of `edges` is the list of the cloud's children, that of `edges.NAME` the list of
-            the children of an edge or region.
+            value of `edges` is the list of the cloud's children, and the value of `edges.NAME` is
+            the list of the children of an edge or region.
     """
 
     keys: Mapping[str, str]
@@ -140,7 +140,7 @@ def _hash_values(values: Mapping[str, Any]) -> ConfigDigest:
 
 
 def describe_digest_difference(theirs: str, ours: str) -> str:
-    """Return the keys that differ between two digests as text; "" if one of them is invalid."""
+    """Return the keys that differ between two digests as text; "" if a digest is invalid."""
     their_digest = ConfigDigest.from_text(theirs)
     our_digest = ConfigDigest.from_text(ours)
     if their_digest is None or our_digest is None:

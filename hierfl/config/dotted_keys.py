@@ -23,8 +23,12 @@ def flatten_to_dotted_keys(
     >>> flatten_to_dotted_keys({"seed": 1, "edges": [{"name": "east", "devices": ["a", "b"]}]})
     {'seed': 1, 'edges.0.name': 'east', 'edges.0.devices': ['a', 'b']}
     """
-    if in_lists and isinstance(tree, list) and any(isinstance(item, dict | list) for item in tree):
-        tree = {str(i): item for i, item in enumerate(tree)}
+    if (
+        in_lists
+        and isinstance(tree, list)
+        and any(isinstance(child, dict | list) for child in tree)
+    ):
+        tree = {str(i): child for i, child in enumerate(tree)}
     if not isinstance(tree, dict) or not tree:
         return {path: tree}
     leaves: dict[str, Any] = {}

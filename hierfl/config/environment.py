@@ -142,7 +142,8 @@ class EnvironmentFingerprint:
         cloud_versions = self.packages
         node_versions = other.packages
         pairs = ", ".join(
-            f"{one} {node_versions[one]} (the cloud {cloud_versions[one]})" for one in packages
+            f"{package} {node_versions[package]} (the cloud {cloud_versions[package]})"
+            for package in packages
         )
         return f"{name} has {pairs}" if pairs else ""
 
@@ -180,6 +181,6 @@ def _format_name_list(names: Sequence[str]) -> str:
 
 def _are_projections_close(ours: Sequence[float], theirs: Sequence[float]) -> bool:
     return len(ours) == len(theirs) and all(
-        abs(one - other) <= PROJECTION_TOLERANCE + abs(one) / 1000
-        for one, other in zip(ours, theirs, strict=True)
+        abs(our - their) <= PROJECTION_TOLERANCE + abs(our) / 1000
+        for our, their in zip(ours, theirs, strict=True)
     )

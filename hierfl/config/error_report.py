@@ -208,7 +208,7 @@ def _find_section_classes(annotation: Any) -> SectionClasses:
 
 
 def _list_dotted_keys(models: SectionClasses, prefix: str = "") -> list[str]:
-    """Return all dotted keys; those of an edge or a host begin with `edges.0`, `hosts.0`."""
+    """Return all dotted keys; an edge's or a host's keys begin with `edges.0`, `hosts.0`."""
     found: dict[str, None] = {}
     for model in models:
         for key, field in model.model_fields.items():

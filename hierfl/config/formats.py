@@ -1,4 +1,4 @@
-"""The format of stored configurations, and how those of earlier releases are read.
+"""The format of stored configurations, and how earlier releases' configurations are read.
 
 `Config.to_yaml` writes every key, and the number `RUN_FORMAT_VERSION`, which is the version of the
 whole run folder; docs/architecture.md lists what has changed.
@@ -73,20 +73,20 @@ RECENT_PAST_MODEL_FORMAT = 5
 DECODED_REPLIES_FORMAT = 6
 """The format of a Flower app's run folder from 0.6.0 to 0.9.0; its settings have format 4.
 
-Its journal has compressed replies decoded, which 0.5.0 would delete.
+The run's journal has compressed replies decoded, which 0.5.0 would delete.
 """
 
 OWN_CODE_FORMAT = 7
 """The format of runs with a user's loader or task, and of models whose classes are not sorted.
 
-Their settings have format 4. 0.7.0 would resume such a run with sorted classes.
+The settings of both have format 4. 0.7.0 would resume such a run with sorted classes.
 """
 
 APP_RUN_FORMAT = 8
 """The format of the run folder of a Flower app; its settings have format 4.
 
-Its journal has each array once, which 0.9.0 would take for damage. Runs and models share one series
-of numbers, so the next `RUN_FORMAT_VERSION` is 9, with steps from 4 that change nothing.
+The run's journal has each array once, which 0.9.0 would take for damage. Runs and models share one
+series of numbers, so the next `RUN_FORMAT_VERSION` is 9, with steps from 4 that change nothing.
 """
 
 RawConfig = dict[str, Any]
@@ -146,7 +146,7 @@ _GROUP_SPLIT_MARK = "split_by_groups"
 def _upgrade_from_format_3(tree: RawConfig) -> None:
     """Keep the ways in which 0.3.0 read and split data, and ran regions."""
     edges = tree.get("edges")
-    has_regions = isinstance(edges, list) and any(get_dotted_value(one, "edges") for one in edges)
+    has_regions = isinstance(edges, list) and any(get_dotted_value(edge, "edges") for edge in edges)
     if has_regions and isinstance(algorithm := tree.get("algorithm"), dict):
         algorithm.setdefault("region_rule", "separate")
     for key in (_CSV_KEY, _SOUND_KEY):
@@ -325,14 +325,18 @@ def upgrade_config(tree: Mapping[str, Any], source: str = "") -> RawConfig:
 
 @dataclass(frozen=True)
 class UnnumberedChange:
-    """A change in the use of a loader's data that came without a new format; `release` shows it.
+    """A change in the use of a loader's data that came without a new format number.
+
+    The key `release` of a stored configuration shows whether its run came before the change.
 
     Attributes:
         name: the key of `data` that keeps the former behaviour.
         former: the key's value for that behaviour.
-        mark: a null key of `data` that means this value, in what earlier releases must read.
+        mark: a null key of `data` that stands for the value `former` in files that earlier releases
+            must read, since those releases ignore unknown keys that are null.
         last_minor: the last release with the former behaviour is 0.`last_minor`.
-        built_in_tasks: the only ones that are affected, besides the user's own; None: all are.
+        built_in_tasks: the only built-in tasks that are affected, besides the user's own tasks;
+            None: all tasks are affected.
     """
 
     name: str
@@ -482,7 +486,7 @@ def make_run_header(tree: Mapping[str, Any]) -> RawConfig:
 def make_app_run_header(stored: Mapping[str, Any]) -> RawConfig:
     """Return the first keys of a Flower app's `config.yaml`, given its present content, or {}.
 
-    They describe the journal, so they do not change while the run lasts.
+    These keys describe the run's journal, so they do not change while the run lasts.
     """
     if stored:
         return {"format": stored.get("format", 1), "release": stored.get("release", "0.1.0")}

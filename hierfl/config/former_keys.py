@@ -1,7 +1,8 @@
 """The keys that only preserve the behaviour of an earlier release.
 
-`hierfl.config.formats` sets them when it reads a stored run. Each section inherits its keys from a
-class here. docs/upgrading.md lists them; the reference, editors and error messages offer none.
+`hierfl.config.formats` sets these keys when it reads a stored run. Each section inherits its keys
+from a class here. docs/upgrading.md lists them; the reference, editors and error messages offer
+none.
 """
 
 from __future__ import annotations
@@ -88,11 +89,11 @@ _CLASS_BY_PREFIX: dict[str, type[ConfigSection]] = {
 FORMER_KEYS = tuple(
     prefix + name for prefix, kind in _CLASS_BY_PREFIX.items() for name in kind.model_fields
 )
-"""All these keys, dotted."""
+"""All keys that preserve an earlier release's behaviour, as dotted keys."""
 
 
 def is_former_key(section: type, name: str) -> bool:
-    """Return whether a key of a section's class is one of these."""
+    """Return whether a key of a section's class only preserves an earlier release's behaviour."""
     return any(
         issubclass(section, kind) and name in kind.model_fields
         for kind in _CLASS_BY_PREFIX.values()
@@ -100,7 +101,10 @@ def is_former_key(section: type, name: str) -> bool:
 
 
 def move_former_keys_last(tree: dict[str, Any]) -> None:
-    """Move these keys to the ends of a raw configuration's sections; pydantic puts them first."""
+    """Move `FORMER_KEYS` to the ends of a raw configuration's sections.
+
+    pydantic puts these keys first, since each section inherits them.
+    """
     for key in FORMER_KEYS:
         *path, name = key.split(".")
         section: Any = tree

@@ -88,4 +88,4 @@ def _rename_limit_keywords(value: Any) -> Any:
             else key: _rename_limit_keywords(inner)
             for key, inner in value.items()
         }
-    return [_rename_limit_keywords(item) for item in value] if isinstance(value, list) else value
+    return [_rename_limit_keywords(inner) for inner in value] if isinstance(value, list) else value

@@ -1,9 +1,10 @@
 """Holds all nodes of a run that an earlier release began to the behaviour of that release.
 
 Only the cloud has the run's stored configuration; nodes that are started by hand read the user's
-topology, in which an absent key now means something else. Digests cannot show that, since they must
-be equal across releases. So a node names the keys that it leaves unset in the `options` of its
-`EnvironmentFingerprint`, the cloud names the values that the run keeps, and parents compare them.
+topology, in which an absent key now means something else. Digests cannot show this difference,
+since they must be equal across releases. So a node names the keys that it leaves unset in the
+`options` of its `EnvironmentFingerprint`, the cloud names the values that the run keeps, and
+parents compare the two.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def restore_kept_settings(config: Config, folder: Path) -> Config:
 
 
 def format_set_options(config: Config, topology: Config) -> str:
-    """Return the `--set` options that give `topology` the kept keys of `config`; "" if it has."""
+    """Return the `--set` options that give `topology` the kept keys of `config`, or ""."""
     return " ".join(
         f"--set {key}={str(getattr(*find_key_section(config, key))).lower()}"
         for key in KEPT_KEYS
@@ -72,7 +73,10 @@ def format_set_options(config: Config, topology: Config) -> str:
 
 
 def list_kept_settings(config: Config, folder: Path) -> dict[str, str]:
-    """Return what the cloud's configuration keeps of such a run, as text by dotted key."""
+    """Return the settings that the cloud keeps of a run that an earlier release began.
+
+    `folder` is the run's folder. The values are texts, by dotted key.
+    """
     return {
         key: str(value).lower()
         for key, value in _read_earlier_values(folder).items()
@@ -87,7 +91,7 @@ def list_unset_settings(
 
     Args:
         config: the node's configuration.
-        node: its name; None: any device that is no board.
+        node: the node's name; None: any device that is no board.
         has_tokens: whether the device's task is known to predict tokens.
         drops_last: whether the device is known to have a test loader with `drop_last`.
     """

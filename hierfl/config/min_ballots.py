@@ -17,7 +17,7 @@ def compute_min_ballots(config: Config, edge: str) -> int:
     if config.privacy is None or not config.privacy.shares_noise:
         return MIN_MASKED_BALLOTS
     edges = config.tree.clusters if config.moves_devices else [edge]
-    return max(MIN_MASKED_BALLOTS, min(_count_needed_voters(config, one) for one in edges))
+    return max(MIN_MASKED_BALLOTS, min(_count_needed_voters(config, name) for name in edges))
 
 
 def _count_needed_voters(config: Config, edge: str) -> int:

@@ -39,7 +39,7 @@ class AppNodeConfigs:
                 self._individual_keys.add(key)
 
     def resolve(self, node: str) -> NodeConfig:
-        """Return the node config of a device or of the cloud; that of an edge is empty.
+        """Return the node config of a device or of the cloud; an edge's node config is empty.
 
         Raises:
             ConfigError: if the device lacks a key that is given for a name which is not a node.
@@ -100,7 +100,8 @@ class AppNodeConfigs:
 def drop_foreign_settings(config: Config, nodes: Collection[str]) -> Config:
     """Return a configuration for some nodes, without the others' `app.node_config` and `meter`.
 
-    Both may have the passwords of other sites. The cloud keeps all meters, whose gaps it reports.
+    Both keys may have the passwords of other sites. The cloud keeps all meters, whose gaps it
+    reports.
     """
     values: dict[str, Any] = {}
     if config.app is not None:

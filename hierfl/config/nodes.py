@@ -77,7 +77,7 @@ class Gateway(ConfigSection):
 
     Attributes:
         address: where the gateway listens for boards; port 0: any free port.
-        devices: those of the edge's devices that are boards.
+        devices: the edge's devices that are boards.
         serial: the serial port of each board that has no network: `{pico-1: /dev/ttyACM0}`.
         heap_kb: the free heap of a board, in kB, which the model must fit into; null: no limit.
     """
@@ -102,7 +102,8 @@ class Edge(ConfigSection):
             current number.
         min_devices: how many devices suffice to begin and continue a run. All are still started;
             null: all are needed.
-        min_edges: the same for the edges of a region.
+        min_edges: how many of a region's edges suffice to begin and continue a run. All are still
+            started; null: all are needed.
         least: like `cloud.least`, for the devices of an edge or the edges of a region.
         edges: the edges of a region.
         rounds: the number of rounds that a region runs with its edges in each round of its parent.

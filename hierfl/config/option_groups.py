@@ -41,7 +41,7 @@ def shorten_fingerprint(text: str, max_chars: int) -> str:
 def fold_alike(
     first: EnvironmentFingerprint, second: EnvironmentFingerprint
 ) -> tuple[EnvironmentFingerprint, EnvironmentFingerprint]:
-    """Return two fingerprints for a comparison: a group that one has folded is folded in both."""
+    """Return two fingerprints to compare; a group that either has folded is folded in both."""
     folded = {
         key.removesuffix(FOLDED_SUFFIX)
         for key in (*first.options, *second.options)

@@ -22,7 +22,7 @@ PREFERRED_MODEL_KEY = "is_preferred"
 
 
 COMMON_MODEL_FOLDER = "common.model"
-"""The model folder with the common model, inside that of a device which uses another model."""
+"""The subfolder with the common model, in the model folder of a device that uses another model."""
 
 
 def resolve_model_file(path: Path) -> Path:
@@ -100,7 +100,7 @@ def resolve_config_paths(config: Config, file: Path | None, option_keys: Collect
 def register_config_folder(config: Config, file: Path | None, option_keys: Collection[str]) -> Path:
     """Let modules be found in a configuration's folder, and return that folder.
 
-    The arguments are those of `resolve_config_paths`.
+    See `resolve_config_paths` for the arguments.
     """
     cwd = Path.cwd()
     folder = file.parent.resolve() if file is not None else cwd
@@ -128,7 +128,7 @@ def make_path_relative(config: Config, path: Path | None) -> Path | None:
 
 
 def _is_set_by_option(key: str, option_keys: Collection[str]) -> bool:
-    return any(key == one or key.startswith(f"{one}.") for one in option_keys)
+    return any(key == option_key or key.startswith(f"{option_key}.") for option_key in option_keys)
 
 
 def _collect_paths(config: Config) -> dict[str, Path]:

@@ -26,7 +26,7 @@ def parse_bit_rate(rate: str) -> int:
     """Return a rate in bits per second.
 
     Raises:
-        ValueError: if it is not a rate, or below 1 kbit/s.
+        ValueError: if the text is not a rate, or below 1 kbit/s.
 
     >>> [parse_bit_rate(rate) for rate in ("250kbit", "0.25mbit", "1gbit")]
     [250000, 250000, 1000000000]
@@ -44,7 +44,7 @@ def parse_delay_us(delay: str) -> int:
     """Return a delay in microseconds.
 
     Raises:
-        ValueError: if it is not a delay, or longer than a minute.
+        ValueError: if the text is not a delay, or longer than a minute.
 
     >>> [parse_delay_us(delay) for delay in ("20ms", "0.5s", "80us")]
     [20000, 500000, 80]
@@ -83,7 +83,7 @@ def parse_period_s(period: str) -> float:
     """Return a period in seconds.
 
     Raises:
-        ValueError: if it is not a period of at least a second and at most a year.
+        ValueError: if the text is not a period of at least a second and at most a year.
 
     >>> [parse_period_s(period) for period in ("24h", "30min", "7d")]
     [86400.0, 1800.0, 604800.0]
@@ -156,7 +156,7 @@ def resolve_gradient_time_s(speeds: Mapping[str, str], device: str, batch_size: 
     factor multiplies the time that the device would have without that key.
 
     Raises:
-        ValueError: if two patterns of the same length give it different speeds.
+        ValueError: if two patterns of the same length give the device different speeds.
 
     >>> resolve_gradient_time_s({"pi-3": "2x", "pi-*": "40ms", "*": "1s"}, "pi-3")
     0.08

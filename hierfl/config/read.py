@@ -97,7 +97,8 @@ def make_config(
 
     Args:
         tree: mappings, lists and scalars, as YAML reads them.
-        source: the file that it was read from, where relative paths begin; or a name for errors.
+        source: the file that the configuration was read from, where relative paths begin; or a name
+            for errors.
         given: keys that were set with an option -> the option's text.
 
     Raises:
@@ -142,7 +143,7 @@ def read_config(text: str, sets: Sequence[str] = ()) -> Config:
         sets: see `load_config`.
 
     Raises:
-        ConfigError: if it is not a configuration, or a key that was set is wrong.
+        ConfigError: if the text is not a configuration, or a key that was set is wrong.
     """
     tree = _require_mapping(parse_yaml(text, "the configuration"), "")
     return make_config(tree, None, apply_set_options(tree, sets))
@@ -156,7 +157,7 @@ def read_yaml_mapping(path: Path, minimal_example: str) -> dict[str, Any]:
         minimal_example: a minimal example, shown if the file is empty.
 
     Raises:
-        ConfigError: if it cannot be read, or is not a mapping.
+        ConfigError: if the file cannot be read, or is not a mapping.
     """
     try:
         data = path.read_bytes()  # once: it can be a pipe
@@ -241,7 +242,7 @@ def _resolve_key_or_index(container: Any, step: str, path: list[str], text: str)
         )
     if step.isdecimal() and int(step) < len(container):
         return int(step)
-    names = [item.get("name") if isinstance(item, dict) else None for item in container]
+    names = [section.get("name") if isinstance(section, dict) else None for section in container]
     if step in names:
         return names.index(step)
     known = [name for name in names if isinstance(name, str)]
@@ -267,10 +268,10 @@ def parse_yaml(text: str, source: str) -> Any:
 
     Args:
         text: the text.
-        source: its file or key, for error messages.
+        source: the text's file or key, for error messages.
 
     Raises:
-        ConfigError: if it is not valid.
+        ConfigError: if the text is not valid.
     """
     if len(text) > MAX_TOPOLOGY_CHARS:
         raise ConfigError(

@@ -83,9 +83,11 @@ def render_reference_page() -> str:
     schema = build_json_schema()
     definitions = schema["$defs"]
     splits = definitions["Data"]["properties"]["split"]["anyOf"][0]
-    splits["enum"] = [one for one in splits["enum"] if one not in get_args(FormerSplit)]
+    splits["enum"] = [split for split in splits["enum"] if split not in get_args(FormerSplit)]
     partition = definitions["Data"]["properties"]["partition"]
-    partitions = [definitions.pop(_get_definition_name(one)) for one in partition["oneOf"]]
+    partitions = [
+        definitions.pop(_get_definition_name(reference)) for reference in partition["oneOf"]
+    ]
     definitions["Data"]["properties"]["partition"] = partition | {"$ref": "Partition"}
     definitions = {name: _get_mapping_schema(kind) for name, kind in definitions.items()}
     definitions = {name: kind for name, kind in definitions.items() if "properties" in kind}
@@ -122,7 +124,7 @@ class ReferenceRenderer:
         self._paths = {"Uplink": "downlink"}
 
     def render_tables(self, section: SchemaNode, path: str = "") -> Iterator[str]:
-        """Yield the table of the section at a dotted path, then those of its large sections."""
+        """Yield the table of the section at a dotted path, then a table for each large part."""
         known = set(self._paths)
         yield TABLE_HEADER
         yield from self._render_rows(section, path, "")
@@ -170,7 +172,7 @@ class ReferenceRenderer:
         return next(filter(None, map(self._find_section_name, parts)), "")
 
     def _describe_key(self, value: SchemaNode, section_name: str) -> str:
-        """Return a key's description, or else that of the section that is its value."""
+        """Return a key's description, or else the description of the section that is its value."""
         text = value.get("description", "")
         if not text and section_name in self._sections:
             text = self._sections[section_name]["description"]
@@ -187,7 +189,7 @@ def _get_definition_name(reference: SchemaNode) -> str:
 
 def _get_mapping_schema(kind: SchemaNode) -> SchemaNode:
     """Return the schema of a section's mapping form, if it can also be written as a string."""
-    return next((one for one in kind.get("anyOf", ()) if "properties" in one), kind)
+    return next((form for form in kind.get("anyOf", ()) if "properties" in form), kind)
 
 
 def _render_partition_table(kinds: Iterable[SchemaNode]) -> Iterator[str]:
@@ -219,12 +221,12 @@ def _describe_value_type(value: SchemaNode, mapping: str) -> str:
         return mapping
     if several := value.get("anyOf") or value.get("oneOf"):
         if value.get("default") is None:  # the introduction says that null unsets a key
-            several = [one for one in several if one.get("type") != "null"]
-        return " or ".join(dict.fromkeys(_describe_value_type(one, mapping) for one in several))
+            several = [form for form in several if form.get("type") != "null"]
+        return " or ".join(dict.fromkeys(_describe_value_type(form, mapping) for form in several))
     if "const" in value:
         return f"`{value['const']}`"
     if "enum" in value:
-        return ", ".join(f"`{one}`" for one in value["enum"])
+        return ", ".join(f"`{choice}`" for choice in value["enum"])
     kind = value.get("type")
     if kind == "array":
         items = value.get("items")

@@ -31,9 +31,9 @@ def get_period_s(repeat: Repeat) -> float:
 
 
 def estimate_seconds_to_run(repeat: Repeat | None, now: float) -> float | None:
-    """Return what a node knows without its parent: the seconds until the next run; None: nothing.
+    """Return the seconds until the next run, as a node estimates them alone; None if unknown.
 
-    Only the cloud knows when the period of `repeat.every` began, so this counts as half over.
+    Only the cloud knows when the period of `repeat.every` began, so the period counts as half over.
     """
     if repeat is None or repeat.when is not None:
         return None

@@ -247,7 +247,7 @@ class Config(FormerConfigKeys):
         """Return the configuration as YAML with every key; `read_config` is the inverse.
 
         Args:
-            header: the keys `format` and `release`; None: those of this release.
+            header: the keys `format` and `release`; None: the header that this release writes.
         """
         tree = self._to_raw_config()
         return _dump_yaml((header or make_run_header(tree)) | tree)
@@ -559,7 +559,7 @@ def _pair_keys_with_names(
     section: str, lists: Iterable[tuple[str, Iterable[str]]]
 ) -> list[tuple[str, str]]:
     """Return (dotted key, name) for each name in the lists of a section."""
-    return [(f"{section}.{key}.{i}", name) for key, each in lists for i, name in enumerate(each)]
+    return [(f"{section}.{key}.{i}", name) for key, names in lists for i, name in enumerate(names)]
 
 
 def _find_unmatched_patterns(patterns: Iterable[str], names: list[str]) -> list[str]:

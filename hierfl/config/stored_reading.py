@@ -35,7 +35,7 @@ def inherit_reader_settings(config: Config, folder: Path, resumes: bool = False)
     Args:
         config: the configuration of the run that continues.
         folder: a run folder or a model folder. Nothing changes if it is neither, or is damaged.
-        resumes: whether it is the same run, which also keeps its `RESUMED_RUN_KEYS`.
+        resumes: whether the stored run itself is resumed, which also keeps its `RESUMED_RUN_KEYS`.
     """
     try:
         stored = upgrade_config(read_stored_config(folder))

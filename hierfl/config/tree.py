@@ -198,9 +198,9 @@ class Tree:
         Raises:
             ConfigError: if no edge or region has this name.
         """
-        found = next((one for one in self.inner if one.node.name == name), None)
+        found = next((inner for inner in self.inner if inner.node.name == name), None)
         if found is None:
-            raise make_unknown_node_error("edge", name, [one.node.name for one in self.inner])
+            raise make_unknown_node_error("edge", name, [inner.node.name for inner in self.inner])
         return found
 
     def key_of(self, parent: str) -> str:
@@ -216,7 +216,7 @@ class Tree:
     def below(self, name: str) -> list[InnerNode]:
         """Return an edge or a region, and all edges and regions below it."""
         key = self.find(name).key
-        return [one for one in self.inner if f"{one.key}.".startswith(f"{key}.")]
+        return [inner for inner in self.inner if f"{inner.key}.".startswith(f"{key}.")]
 
     def names_below(self, name: str) -> list[str]:
         """Return the names of all nodes below a node, each edge before its devices."""
@@ -228,9 +228,9 @@ class Tree:
 
     def devices_below(self, name: str) -> int:
         """Return the number of devices of an edge, or of all edges below a region."""
-        return sum(len(one.node.devices) for one in self.below(name))
+        return sum(len(inner.node.devices) for inner in self.below(name))
 
     @property
     def most_rounds(self) -> int:
         """The maximum number of rounds that an edge runs in one round of the cloud."""
-        return max(one.rounds for one in self.inner if not one.node.edges)
+        return max(inner.rounds for inner in self.inner if not inner.node.edges)

@@ -132,7 +132,7 @@ MAX_THREADS = 1024
 
 
 def _validate_threads(value: Any) -> Any:
-    """Return a value after checking that it is a number of threads, or maps nodes to such."""
+    """Return a value after checking that it is a number of threads, or maps nodes to numbers."""
     for count in value.values() if isinstance(value, dict) else [value]:
         if count != "auto" and not (type(count) is int and 1 <= count <= MAX_THREADS):
             raise make_validation_error(

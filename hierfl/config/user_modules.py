@@ -59,7 +59,7 @@ def locate_user_modules(config: Config) -> tuple[Path, list[str]] | None:
     """Return the folder and the names of the user's own modules that a topology names, if any.
 
     Raises:
-        ConfigError: if a module is missing, or they are in several folders.
+        ConfigError: if a module is missing, or the modules are in several folders.
     """
     modules_by_root: dict[Path, list[str]] = {}
     for module, key in iter_module_references(config):
@@ -191,7 +191,7 @@ def _add_file_hashes(root: Path, module: str, files: dict[str, str]) -> set[str]
     """Add to `files` the hashes of a module and of all that it imports from the same folder.
 
     Returns:
-        The names of the packages that they import from elsewhere.
+        The names of the packages that these modules import from elsewhere.
     """
     external_packages: set[str] = set()
     waiting = [module]

@@ -2,7 +2,7 @@
 
 `1e-3` is a number, `010` is a text and not 8, `12:30` is a text and not 750, tabs may stand between
 values and comments, and a duplicate key is an error. The depth and the number of values, including
-those of aliases, are limited, so that a malicious file cannot exhaust the memory.
+the values that aliases repeat, are limited, so that a malicious file cannot exhaust the memory.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MAX_NESTING_DEPTH = 50
 """The largest depth of nested lists and mappings."""
 
 MAX_YAML_VALUES = 1_000_000
-"""The largest number of keys and values; those of an alias count each time that it is used."""
+"""The largest number of keys and values; an alias's content counts each time that it is used."""
 
 
 class _LimitChecker:
@@ -64,7 +64,7 @@ class _LimitChecker:
 def _check_limits_with_libyaml(text: str) -> None:
     """Refuse a text beyond a limit, in a fraction of the time that Python's parser would take.
 
-    The two parsers differ in details, so the syntax is left to that of `TopologyLoader`.
+    The two parsers differ in details, so the syntax is left to the parser of `TopologyLoader`.
     """
     checker = _LimitChecker()
     with suppress(yaml.reader.ReaderError, yaml.scanner.ScannerError, yaml.parser.ParserError):
@@ -224,11 +224,11 @@ def _iter_candidate_fixes(
     ]
     for start, end in sorted(product(starts, ends), key=lambda place: place[1] - place[0]):
         value = line[start:end]
-        if all(value.count(one) == value.count(other) for one, other in ("[]", "{}")):
+        if all(value.count(opening) == value.count(closing) for opening, closing in ("[]", "{}")):
             text = quote_yaml_string(value.strip("'\""))
             yield f"Put the value in quotes: {text}", row, line[:start] + text + line[end:]
     rest = line.lstrip()
-    above = {len(one) - len(one.lstrip(" -")) for one in lines[:row]}
+    above = {len(earlier) - len(earlier.lstrip(" -")) for earlier in lines[:row]}
     for spaces in sorted(above, reverse=True):
         advice = f"Check the indentation: `{rest}` needs {spaces} spaces before it"
         yield advice, row, " " * spaces + rest

@@ -213,7 +213,7 @@ def optimize_assignment(devices: AssignmentProblem, assignment: EdgeAssignment) 
         assignment: int64 [devices], the index of each device's edge; each edge has a device.
 
     Returns:
-        int64 [devices], with the same properties.
+        int64 [devices], the index of each device's new edge; each edge still has a device.
     """
     n, edges = devices.reach.shape
     free_capacity = np.minimum(devices.capacity, n) - np.bincount(assignment, minlength=edges)

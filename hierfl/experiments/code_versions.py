@@ -14,7 +14,11 @@ from hierfl.runs.code_record import CodeRecord, format_file_names, read_code_rec
 
 
 def exclude_other_code(trials: Sequence[ExperimentTrial]) -> list[ExperimentTrial]:
-    """Return the trials; a seed has no result if its setting's latest run had other code."""
+    """Return the trials, with an exclusion for each run that has other code than its table row.
+
+    The runs of a row differ only in their seeds, and the run that finished last determines the
+    row's code. An excluded run counts as a run without a result.
+    """
     records = _read_records(trials)
     by_age = sorted(
         (trial for trial in trials if trial.folder in records),
@@ -30,7 +34,9 @@ def exclude_other_code(trials: Sequence[ExperimentTrial]) -> list[ExperimentTria
                 f"the code differs from that of {last.name} ({format_file_names(changed)}); "
                 "remove a run's folder to repeat it"
             )
-    return [replace(one, exclusion=reasons.get(one.folder, one.exclusion)) for one in trials]
+    return [
+        replace(trial, exclusion=reasons.get(trial.folder, trial.exclusion)) for trial in trials
+    ]
 
 
 def describe_code_versions(trials: Sequence[ExperimentTrial]) -> list[str]:
@@ -58,7 +64,7 @@ def _describe_user_code(trials: Sequence[ExperimentTrial]) -> list[str]:
     for folder, record in records.items():
         runs.setdefault(record.digest, []).append(folder)
     pairs = combinations_with_replacement([records[first] for first, *_ in runs.values()], 2)
-    changed = {name for one, other in pairs for name in one.list_changed_files(other)}
+    changed = {name for first, second in pairs for name in first.list_changed_files(second)}
     if not changed:
         return []
     return [
@@ -71,10 +77,12 @@ def _describe_user_code(trials: Sequence[ExperimentTrial]) -> list[str]:
 
 
 def _read_records(trials: Sequence[ExperimentTrial]) -> dict[Path, CodeRecord]:
-    """Return the records of the trials that have a result, by folder."""
-    records = {one.folder: read_code_record(one.folder) for one in trials if one.read_summary()}
+    """Return the code records of the trials that have a result, by folder."""
+    records = {
+        trial.folder: read_code_record(trial.folder) for trial in trials if trial.read_summary()
+    }
     return {folder: record for folder, record in records.items() if record}
 
 
 def _get_row_key(trial: ExperimentTrial) -> frozenset[tuple[str, str]]:
-    return frozenset(item for item in trial.setting.items() if item[0] != "seed")
+    return frozenset(pair for pair in trial.setting.items() if pair[0] != "seed")

@@ -67,7 +67,7 @@ class Comparison:
 
     Attributes:
         runs: the runs of each algorithm, in the order of the seeds. If partitions were given, the
-            names are those of an algorithm and a partition: "ef-lion, iid". The `summary` of a run
+            names consist of an algorithm and a partition: "ef-lion, iid". The `summary` of a run
             that has failed is None.
         failed: the reason for each failed run, by folder name.
         incomplete: with `hosts`, the nodes that a finished run has lacked, by folder name.
@@ -364,7 +364,9 @@ def plan_trials(
         ConfigError: if a combination is not possible.
         DataError: if the data set is missing.
     """
-    is_partitioned = any(isinstance(one, str) and one in BUILT_IN_SPLITS for one in splits or ())
+    is_partitioned = any(
+        isinstance(split, str) and split in BUILT_IN_SPLITS for split in splits or ()
+    )
     config = load_with_all_conflicts(
         lambda: load_config(topology, overrides), [RunMode.OTHER_SPLITS] * is_partitioned
     )

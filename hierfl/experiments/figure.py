@@ -17,7 +17,7 @@ PLOT_FILE = "accuracy.png"
 
 
 def label_trial_run(trial: ExperimentTrial, label: str) -> RunResult:
-    """Return a trial's run with a label; one that has lacked a node gets a separate curve."""
+    """Return a trial's run with a label; a run that has lacked a node gets a separate curve."""
     suffix = " (incomplete)" if trial.describe_losses() else ""
     return replace(load_run_result(trial.folder), label=label + suffix)
 

@@ -1,4 +1,8 @@
-"""Adds the rows "each device alone" and "pooled" to the table of `hierfl compare`."""
+"""Adds the rows "each device alone" and "pooled" to the table of `hierfl compare`.
+
+These two references show what federating gains and costs. For the first, each device trains on its
+own data only; for the second, one model trains on the data of all devices together.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ REFERENCE_LABELS = {"alone": "each device alone", "pooled": "pooled"}
 def add_reference_rows(
     table: ExperimentTable, trials: Sequence[ExperimentTrial]
 ) -> ExperimentTable:
-    """Return a comparison's table with both rows, if `train_missing_references` has run."""
+    """Return a comparison's table with a row for each reference, if the references were trained."""
     trained = [trial for trial in trials if _read_references(trial)]
     if not trained:
         return table
@@ -89,8 +93,8 @@ def train_missing_references(trials: Sequence[ExperimentTrial], progress: bool =
 def summarize_reference(seeds: Sequence[ExperimentTrial], kind: str, column: str) -> dict[str, Any]:
     """Return `compute_mean_and_std` of a metric of "alone" or "pooled" over some trials."""
     results = (_read_references(trial).get(kind, {}) for trial in seeds)
-    columns = ({get_column_name(name): one[name] for name in one} for one in results)
-    return compute_mean_and_std([one.get(column) for one in columns])
+    columns = ({get_column_name(name): metrics[name] for name in metrics} for metrics in results)
+    return compute_mean_and_std([by_column.get(column) for by_column in columns])
 
 
 def _read_references(trial: ExperimentTrial) -> dict[str, dict[str, float | None]]:

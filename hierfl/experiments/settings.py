@@ -44,10 +44,10 @@ def split_list(text: str, option: str, expected: str = "values separated by comm
     Raises:
         ConfigError: if a value is empty or a bracket is not closed.
     """
-    items = [item.strip() for item in _split_outside_brackets(text, option)]
-    if not all(items):
+    values = [part.strip() for part in _split_outside_brackets(text, option)]
+    if not all(values):
         raise ConfigError(option, f"expected {expected}")
-    return list(dict.fromkeys(items))
+    return list(dict.fromkeys(values))
 
 
 def _split_outside_brackets(text: str, option: str) -> Iterator[str]:

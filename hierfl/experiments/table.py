@@ -41,7 +41,7 @@ SEED = "seed"
 APP_ACCURACY_SUFFIXES = (ACCURACY, "_acc")
 
 SETTING_COLUMNS = ("algorithm", "lr", "rounds")
-"""The columns of a comparison before those of the splits."""
+"""The columns of a comparison that come before the splits' columns."""
 
 TOPOLOGY_SPLIT = "topology"
 """The split that keeps the topology's own `data.partition`."""
@@ -63,7 +63,7 @@ class ExperimentTable:
     Attributes:
         json_content: the content of table.json.
         records: the rows of table.csv, column -> value, with unrounded numbers.
-        notes: the lines above the table; these, the header and the cells are plain text.
+        notes: the lines above the table; the notes, the header and the cells are plain text.
         header: the names of the columns.
         rows: the cells.
         failed: the reason for each run without a result, by folder name.
@@ -484,7 +484,7 @@ def get_metric_key(metric: str) -> str:
 
 
 def _list_extra_columns(trials: Sequence[ExperimentTrial]) -> list[str]:
-    """Return a sweep's further columns: `evaluate.metric` or an app's, and the time."""
+    """Return a sweep's further columns: `evaluate.metric` or an app's metrics, and the time."""
     names = [get_column_name(trials[0].config.evaluate.metric)]
     if trials[0].config.app is not None:
         names = list_metric_columns(

@@ -19,7 +19,7 @@ from hierfl.units import join_names
 
 
 def is_on_hosts(trials: Sequence[ExperimentTrial]) -> bool:
-    """Return whether an experiment has run with `--hosts`; a folder never has both kinds."""
+    """Return whether an experiment has run with `--hosts`; a folder never mixes in local runs."""
     return any((trial.folder / RunFiles.HOSTS).exists() for trial in trials)
 
 
@@ -33,7 +33,8 @@ def compute_network_bytes(row: JsonRow, summary: Mapping[str, Any]) -> float | N
 def get_joules(row: JsonRow) -> float | None:
     """Return the energy up to a line of metrics.jsonl; None if it is unknown or lacks a meter.
 
-    Unlike the sum of nodes.csv, it includes metered nodes while they are not asked to train.
+    Unlike the sum of nodes.csv, this energy includes metered nodes while they are not asked to
+    train.
     """
     costs = row.get("node_costs") or {}
     joules: float | None = None if costs.get("unread") else costs.get("joules")
@@ -77,7 +78,9 @@ class MachineColumns:
         for trial in done:
             if left_out := read_node_table(trial.folder / RunFiles.NODES, warns=False).left_out:
                 notes.append(f"{RunFiles.NODES} of {trial.folder.name}: {left_out}.")
-        if losses := {one.folder.name: text for one in done if (text := one.describe_losses())}:
+        if losses := {
+            trial.folder.name: text for trial in done if (text := trial.describe_losses())
+        }:
             header["incomplete_runs"] = "incomplete"
             notes.append(
                 "Incomplete: runs that lacked a node for some time. They are in the means; to "
@@ -89,9 +92,9 @@ class MachineColumns:
     def measure_costs(self, trials: Sequence[ExperimentTrial]) -> dict[str, Any]:
         """Return the means over some trials, for table.json and table.csv.
 
-        The keys are those of `header`, but `compute` and `transfer` each have two: the node in
-        `longest_KIND_node`, and its seconds in `longest_KIND_s`. A mean is None if a trial has
-        failed or lacks the value.
+        The result has the keys of `header`, but `compute` and `transfer` each become two keys: the
+        node in `longest_KIND_node`, and its seconds in `longest_KIND_s`. A mean is None if a trial
+        has failed or lacks the value.
         """
         summaries = [trial.read_summary() for trial in trials]
         values = {
@@ -153,7 +156,7 @@ def _describe_energy(trials: Sequence[ExperimentTrial]) -> list[str]:
         how = "for some or all estimated from the key watts"
     elif gaps:
         how = "in part estimated"
-    lines = (line for one in trials for line in read_metrics(one.folder / RunFiles.METRICS)[0])
+    lines = (line for trial in trials for line in read_metrics(trial.folder / RunFiles.METRICS)[0])
     notes = [
         f"Joules: the energy of the nodes whose power is known, {how}.",
         *describe_partial_sensors(lines),

@@ -46,7 +46,7 @@ def find_lasting_start(is_reached: Sequence[bool]) -> int | None:
     >>> find_lasting_start([False, True, False, True, True]), find_lasting_start([True, False])
     (3, None)
     """
-    start = max((index + 1 for index, one in enumerate(is_reached) if not one), default=0)
+    start = max((index + 1 for index, reached in enumerate(is_reached) if not reached), default=0)
     return start if start < len(is_reached) else None
 
 

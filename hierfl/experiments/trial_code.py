@@ -66,12 +66,12 @@ def share_code_copy(pending: Mapping[Path, Config]) -> Iterator[dict[str, str]]:
 def warn_of_saved_files(configs: Iterable[Config]) -> Iterator[None]:
     """After the block, name the project's files that are not code and were saved during it.
 
-    On this machine the user's code opens them itself, so no copy can stand in for them.
+    On this machine the user's code opens these files itself, so no copy can stand in for them.
     """
     files: dict[str, Path] = {}
     listed = set()
     for config in configs:
-        with suppress(ConfigError, OSError):  # the trial reports what matters of it
+        with suppress(ConfigError, OSError):  # the trial reports such an error if it matters
             rules = FileRules.from_config(config)
             if rules.key in listed:
                 continue
@@ -95,7 +95,8 @@ def warn_of_saved_files(configs: Iterable[Config]) -> Iterator[None]:
 def _iter_loose_settings(rules: FileRules, folder: FolderEntry) -> Iterator[Path]:
     """Yield the files of settings beside the modules, and one folder down, as in `configs`.
 
-    They travel only if `include_files` names them, but a run on this machine can read them.
+    These files are sent to other machines only if `include_files` names them, but a run on this
+    machine can read them.
     """
     for entry in folder.iter_children():
         with suppress(OSError):

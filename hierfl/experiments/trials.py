@@ -226,7 +226,7 @@ def _apply_original_defaults(config: Config, experiment: Path, overrides: Sequen
 def _read_implied_defaults(file: Path) -> Mapping[str, Any]:
     """Return the implied values of the newer keys that a stored configuration lacks.
 
-    The keys are dotted, and are those of `algorithm` and `quorum`.
+    The keys are dotted, and belong to the sections `algorithm` and `quorum`.
     """
     written = read_raw_config(file)
     implied = {}
@@ -270,7 +270,8 @@ def make_folder_name(*words: object) -> str:
 def choose_trial_folder(parent: Path, given: Sequence[str], shown: Sequence[str]) -> Path:
     """Return the folder for a trial's words, which are `given` with secrets and `shown` without.
 
-    Earlier releases hid nothing. Their folders are kept, so that their runs are not repeated.
+    Earlier releases hid nothing. The folders of those releases are kept, so that their runs are not
+    repeated.
     """
     former = parent / make_folder_name(*given)
     return former if former.exists() else parent / make_folder_name(*shown)

@@ -1,6 +1,6 @@
 """The functions that change a step's ballots before an edge counts them: attack and channel.
 
-Both see ballots as read-only vectors, float32[d], by the names of their devices; see
+Both functions see ballots as read-only vectors, float32[d], by the names of their devices; see
 `Algorithm.ballot_format`.
 """
 

@@ -48,6 +48,6 @@ def needs_single_ballots(algorithm: Algorithm) -> bool:
     round_ = algorithm.edge_round(algorithm.edge_state(), [1] * MIN_MASKED_BALLOTS)
     # A class that changes only `add` looks at each ballot, though it inherits an `add_sum`.
     defined = [
-        name for one in type(round_).__mro__ for name in ("add_sum", "add") if name in vars(one)
+        name for base in type(round_).__mro__ for name in ("add_sum", "add") if name in vars(base)
     ]
     return defined[0] != "add_sum"

@@ -34,8 +34,8 @@ class ProcessWork:
     """What one process of devices spends in a round of the cloud; its devices compute in turn.
 
     Attributes:
-        batch_sizes: the present batch size of each of its devices, by name.
-        compute_s: the seconds for all of their gradients; above 0.
+        batch_sizes: the present batch size of each of the process's devices, by name.
+        compute_s: the seconds for all gradients of these devices; above 0.
         other_s: the seconds on the links and at the parents, which no batch size changes.
         fixed_samples: the fixed part of a gradient's time, in samples; may be infinite.
         steps: the number of steps in the round.

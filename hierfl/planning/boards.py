@@ -43,7 +43,7 @@ HEAP_BYTES_PER_CLASS_PAIR = 16
 PICO_SECONDS_PER_PARAMETER = 52e-6
 """For one sample's gradient with MicroPython on an emulated Pico W.
 
-There, a step of the 64-16-10 network on 16 samples has taken 1.1 s.
+On that emulator, a step of the 64-16-10 network on 16 samples has taken 1.1 s.
 """
 
 SAMPLE_OVERHEAD_PARAMETERS = 30
@@ -56,7 +56,7 @@ def count_values_per_feature(config: Config) -> int:
 
 
 def list_layer_sizes(config: Config, facts: Facts) -> list[int]:
-    """Return the number of the model's inputs, and then that of each layer's outputs."""
+    """Return the number of the model's inputs, and then the number of each layer's outputs."""
     name = get_spec_name(config.model)
     hidden = [*get_spec_options(config.model).get("hidden", DEFAULT_HIDDEN_SIZES[name])]
     inputs = len(facts.columns) * count_values_per_feature(config)
@@ -97,7 +97,7 @@ def estimate_step_s(sizes: Sequence[int], batch_size: int) -> float:
 
 
 def check_model_fits(config: Config, facts: Facts) -> None:
-    """Raise ConfigError if the model exceeds a limit of boards, or the heap of a gateway's."""
+    """Raise ConfigError if the model exceeds a limit of boards, or a gateway's `heap_kb`."""
     sizes = list_layer_sizes(config, facts)
     parameters = make_layout(sizes).d
     remedy = "Choose a smaller model, such as {mlp: {hidden: [16]}}, or fewer features."

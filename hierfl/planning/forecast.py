@@ -1,7 +1,7 @@
 """Forecasts the payload bytes of a run on each link, and compares them with float32.
 
-The forecast assumes that no node is ever absent. It is exact if the sizes of the algorithm and the
-codecs are.
+The forecast assumes that no node is ever absent. The forecast is exact if the sizes that the
+algorithm and the codecs state are exact.
 """
 
 from __future__ import annotations
@@ -56,16 +56,16 @@ class TrafficForecast:
 
     def sum_payload_bytes(self) -> dict[str, int]:
         """Return the bytes on each link over the whole run."""
-        return self._sum_by_link(lambda item: item.size_bytes)
+        return self._sum_by_link(lambda payload: payload.size_bytes)
 
     def sum_float32_bytes(self) -> dict[str, int]:
         """Return the bytes on each link with 32 bits per coordinate."""
-        return self._sum_by_link(lambda item: item.float32_bytes)
+        return self._sum_by_link(lambda payload: payload.float32_bytes)
 
     def _sum_by_link(self, length: Callable[[PayloadForecast], int]) -> dict[str, int]:
         sums = Counter[str]()
-        for item in self.items:
-            sums[item.link] += length(item) * item.count
+        for payload in self.items:
+            sums[payload.link] += length(payload) * payload.count
         return dict(sums)
 
     def estimate_float32_bytes(self, sent: Mapping[str, int]) -> dict[str, int]:
@@ -109,7 +109,8 @@ def forecast_traffic(
         plan: the run plan for this configuration and model.
         metrics: the size in bytes of a device's evaluation result; 0 if devices do not evaluate.
         clusters: the number of devices of each edge; None: as in the configuration.
-        masked_metrics: the size of that result in a secure sum; 0: the same.
+        masked_metrics: the size of a device's evaluation result in a secure sum; 0: as large as
+            `metrics`.
     """
     forecaster = _PayloadForecaster(config, plan, clusters, metrics, masked_metrics)
     payloads = (

@@ -17,8 +17,8 @@ def load_hook(reference: str, key: str) -> Callable[..., Any]:
         key: the configuration key with the reference.
 
     Raises:
-        ConfigError: if the function cannot be imported; the returned function raises it if the
-            user's function fails.
+        ConfigError: if the function cannot be imported; the returned function raises ConfigError if
+            the user's function fails.
     """
     function = import_object(reference, key)
     if not callable(function):

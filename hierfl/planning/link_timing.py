@@ -20,7 +20,7 @@ GRPC_OVERHEAD_BYTES = 140
 """The average bytes that gRPC adds to a message, including pings and window updates.
 
 This is what a testbed's `wire` counts beyond messages, headers and acknowledgements if gRPC probes
-its window. Links do not, but the results of stored simulations depend on the value.
+its window. hierfl's links do not probe, but the results of stored simulations depend on the value.
 """
 
 BURST_S = 0.005

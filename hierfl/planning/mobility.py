@@ -14,8 +14,7 @@ from hierfl.numerics.rng import make_keyed_generator
 from hierfl.planning.hooks import load_hook
 
 MAX_PLACEMENT_BYTES_PER_DEVICE = 320
-"""Room for a device in the text of a `DevicePlacement`: its name three times, and that of an
-edge."""
+"""Room for a device in the text of a `DevicePlacement`: its name three times and an edge's name."""
 
 MovePlan = Callable[[str, int, Sequence[str], str], str]
 """A pure function (device, round, the edges that it may use, its last edge) -> its next edge."""
@@ -25,8 +24,8 @@ def load_move_plan(config: Config) -> MovePlan | None:
     """Return the planned moves of the key `mobility`; None if it is not set.
 
     Raises:
-        ConfigError: if the function cannot be imported; the plan raises it if the function fails,
-            or names an edge that the device may not use.
+        ConfigError: if the function cannot be imported; the plan raises ConfigError if the function
+            fails, or names an edge that the device may not use.
     """
     if config.mobility is None:
         return None

@@ -71,13 +71,15 @@ class NetworkEstimator:
 def estimate_device_bytes(config: Config, traffic: TrafficForecast) -> int:
     """Return the IP bytes on an average device's link in one run, up and down together."""
     devices = len({*config.tree.devices} - config.tree.later) or 1
-    ballots = sum(item.count for item in traffic.items if item.kind == "ballot")
+    ballots = sum(forecast.count for forecast in traffic.items if forecast.kind == "ballot")
     requests = ballots + ballots // config.algorithm.edge_steps
     requests += devices * ADAPTATION_REQUESTS * (config.adapt is not None)
     payload = Counter(traffic.sum_payload_bytes())
-    for item in traffic.items:
-        if item.kind == "metrics" and not config.is_masked:
-            payload[item.link] -= round(REPEATED_METRICS_SHARE * item.size_bytes * item.count)
+    for forecast in traffic.items:
+        if forecast.kind == "metrics" and not config.is_masked:
+            payload[forecast.link] -= round(
+                REPEATED_METRICS_SHARE * forecast.size_bytes * forecast.count
+            )
     frames = dict.fromkeys(("device_up", "device_down"), requests)
     return sum(NetworkEstimator(config).estimate_bytes(payload, frames).values()) // devices
 

@@ -132,7 +132,9 @@ def make_plan(config: Config, layout: Layout, buffers: int) -> RunPlan:
         ConfigError: if an option or a codec does not suit the algorithm.
     """
     share = config.algorithm.participation
-    ballots = max(count_participants(share, len(each)) for each in config.tree.clusters.values())
+    ballots = max(
+        count_participants(share, len(devices)) for devices in config.tree.clusters.values()
+    )
     if config.moves_devices:  # all devices may be at one edge
         max_devices = len(config.tree.devices)
         max_ballots = count_participants(share, max_devices)
@@ -210,7 +212,7 @@ def count_exact_bases(config: Config) -> int:
 
 
 def may_keep_earlier_model(config: Config) -> bool:
-    """Return whether the run's model can be that of a round before the last planned one."""
+    """Return whether the run's model can come from a round before the last planned one."""
     return bool(config.evaluate.keep_best or config.evaluate.decides)
 
 
@@ -382,7 +384,7 @@ def _describe_unused_model_options(config: Config) -> Iterator[str]:
         return
     with suppress(ConfigError, TypeError, ValueError):  # not used by the task, or has no signature
         parameters = inspect.signature(import_object(name, "model")).parameters
-        if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
+        if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
             return
         for option in (option for option in options if option not in parameters):
             close = get_close_matches(option, parameters, n=1)
@@ -473,7 +475,7 @@ def _make_uplink_codec(
     if codec_config.codec == TALLY_CODEC_NAME == algorithm_type.uplink:
         raise ConfigError(f"uplink.{parameters[0]}", "a tally has no such parameter")
     if ":" not in str(codec_config.codec) and codec_config.codec not in CODECS:
-        names = (name for name, one in CODECS.items() if kind == "contraction" or one.unbiased)
+        names = (name for name, codec in CODECS.items() if kind == "contraction" or codec.unbiased)
         raise ConfigError(
             "uplink.codec",
             f"there is no such codec: {codec_config.codec!r}",

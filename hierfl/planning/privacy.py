@@ -89,7 +89,8 @@ def _needs_noisy_metrics(config: Config) -> bool:
     assert config.privacy is not None
     if config.evaluate.at is not None:
         return config.evaluate.at == "devices"
-    # A stated multiplier may use up the budget, as that of a stored run without metrics does.
+    # A stated multiplier may use up the budget, as the multiplier of a stored run without metrics
+    # does.
     if config.privacy.noise_multiplier is not None or config.overlap.rounds:
         return False
     holds_out = config.data.is_own and config.data.validation > 0
@@ -198,7 +199,7 @@ def check_total_budget(config: Config, earlier: Sequence[PrivacyRecord]) -> None
     """Check that a whole run with noise, after earlier ones, keeps `privacy.total_epsilon`.
 
     Raises:
-        ConfigError: if it does not.
+        ConfigError: if the runs together would exceed that limit.
     """
     assert config.privacy is not None
     if problem := describe_exceeded_limit(config.privacy, earlier, *_list_planned_records(config)):

@@ -33,7 +33,7 @@ def find_class_traits(kind: type[Algorithm]) -> frozenset[AlgorithmTrait]:
 
 
 def find_instance_traits(algorithm: Algorithm) -> frozenset[AlgorithmTrait]:
-    """Return those of `OPTION_TRAITS` that an algorithm has with its options."""
+    """Return the traits in `OPTION_TRAITS` that an algorithm has with its options."""
     round_ = algorithm.edge_round(algorithm.edge_state(), [1])
     has_variant = type(algorithm) in SECURE_SUM_VARIANTS
     traits = {

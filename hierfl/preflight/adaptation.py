@@ -10,7 +10,7 @@ from hierfl.planning.plan import make_plan
 from hierfl.units import format_bytes
 
 EXTRA_VECTORS = 9
-"""The vectors of the model's size that a device holds meanwhile: two models, a gradient, three of
+"""The vectors of the model's size that an adapting device holds: two models, a gradient, three of
 the optimizer, the initial weights, and the best stage of both trainings."""
 
 USUAL_TRIALS = 3

@@ -21,14 +21,15 @@ def load_with_all_conflicts(
     """Return the configuration of `load`, if a command can run it in these ways.
 
     Loading stops at conflicts between keys, before it has imported the user's code and without
-    knowing the command. The conflicts of these two are added to its error.
+    knowing the command. The conflicts of the user's code and of the command are added to that
+    error.
 
     Args:
         load: loads the configuration, and may resolve it.
         modes: the command's ways of running, or a function that finds them for a configuration.
 
     Raises:
-        ConfigError: if `load` raises it, or if a way of running has a conflict.
+        ConfigError: if `load` raises this error, or if a way of running has a conflict.
     """
     list_modes = modes if callable(modes) else lambda config: modes
     try:

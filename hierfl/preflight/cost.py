@@ -1,6 +1,6 @@
 """Estimates bytes, time, CPU load, memory and money for a federation of any size.
 
-Bytes are those of `hierfl.planning.forecast`. CPU times are computed from
+Bytes come from `hierfl.planning.forecast`. CPU times are computed from
 measurements of `hierfl loadtest`, times on links from their rates and delays. For a round of T
 steps of H gradients each, with K devices at each of Q edges:
 
@@ -55,7 +55,7 @@ class LinearCost:
     """A cost in seconds or bytes that is linear in the model's size d: a + b * d.
 
     Attributes:
-        fixed: a.
+        fixed: a, the part of the cost that does not depend on the model.
         per_coordinate: b, per coordinate; d is the number of the model's coordinates.
     """
 

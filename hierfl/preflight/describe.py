@@ -109,8 +109,11 @@ def describe_device_data(
     if more := len(counts_by_device) - len(shown):
         yield f"and {format_count(more, 'more device')}"
     if len(counts_by_device) > 1:
-        counts = sum((Counter(one.classes) for one in counts_by_device.values()), Counter[str]())
-        total_samples = sum(one.samples for one in counts_by_device.values())
+        counts = sum(
+            (Counter(device_counts.classes) for device_counts in counts_by_device.values()),
+            Counter[str](),
+        )
+        total_samples = sum(device_counts.samples for device_counts in counts_by_device.values())
         total = DeviceSampleCounts(total_samples, dict(sorted(counts.items())))
         yield f"{ALL_DEVICES_LABEL:{width}}  {_format_sample_counts(total)}"
     remote_devices = len({*config.tree.devices} - counts_by_device.keys())
@@ -155,9 +158,16 @@ def build_traffic_table(
     def sizes(sent: int, full: int) -> tuple[str, str, str]:
         return format_bytes(sent), format_bytes(full), format_compression_ratio(full, sent)
 
-    for item in traffic.items:
-        whole = sizes(item.size_bytes * item.count, item.float32_bytes * item.count)
-        add(item.link, item.kind, item.period, f"{item.size_bytes:,}", f"{item.count:,}", *whole)
+    for forecast in traffic.items:
+        whole = sizes(forecast.size_bytes * forecast.count, forecast.float32_bytes * forecast.count)
+        add(
+            forecast.link,
+            forecast.kind,
+            forecast.period,
+            f"{forecast.size_bytes:,}",
+            f"{forecast.count:,}",
+            *whole,
+        )
     table.add_row()
     payload = traffic.sum_payload_bytes()
     full = traffic.sum_float32_bytes()
@@ -279,7 +289,7 @@ def print_config_summary(
         print_line(cost)
     for line in _describe_budget(config) if config.is_noisy else ():
         print_line(line)
-    samples = [one.samples for one in dry_run_result.sample_counts.values()]
+    samples = [counts.samples for counts in dry_run_result.sample_counts.values()]
     for line in (
         describe_small_budget(config, samples, layout.d) if config.is_noisy and samples else ()
     ):
@@ -299,7 +309,7 @@ def print_config_summary(
     for remark in (*dry_run_result.data_warnings, *cloud_warnings):
         warn(remark)
     for names in group_similar_names(
-        {name for one in dry_run_result.sample_counts.values() for name in one.classes}
+        {name for counts in dry_run_result.sample_counts.values() for name in counts.classes}
     ):
         warn(format_spelling_warning(names))
     console.print(build_traffic_table(traffic, console.width))

@@ -33,7 +33,7 @@ STATE_AND_MESSAGE_COPIES = 3
 """The number of copies of the algorithm's state and of each message while sending or storing."""
 
 SLICED_STATE_COPIES = 1.2
-"""The same for the state of `ef-lion` at edges and the cloud, which work on slices of it."""
+"""The number of copies of `ef-lion`'s state at edges and the cloud, which work on slices of it."""
 
 
 def estimate_process_memory(role: Role, forked: bool = False) -> int:
@@ -70,7 +70,7 @@ def estimate_model_memory(plan: RunPlan, role: Role, children: int = 1) -> int:
     Args:
         plan: the plan of the configuration for the model.
         role: the node's role.
-        children: the number of its devices or edges; 1 for a device.
+        children: the number of the node's devices or edges; 1 for a device.
     """
     algorithm = plan.algorithm
     sizes = plan.sizes

@@ -26,7 +26,7 @@ GATEWAY_COMMENT = (
 )
 
 HIDDEN_UNITS = (16, 8, 4)
-"""The first of these with which the model fits into `PICO_HEAP_KB` is chosen."""
+"""The sizes of the hidden layer that are tried; the first that fits `PICO_HEAP_KB` is chosen."""
 
 BATCH_SIZE = 16
 LEARNING_RATE = 0.01
@@ -107,8 +107,8 @@ def fit_data_to_boards(data: DetectedData | str, task: str, rounds: int) -> Dete
     if not features:
         raise ConfigError("--boards", "boards need a column of numbers as a feature")
     settings = {
-        key: one
-        for key, one in data.reader_settings.items()
+        key: value
+        for key, value in data.reader_settings.items()
         if key not in CSV_KEYS_THAT_BOARDS_LACK
     }
     settings["features"] = features  # a board without files on this machine needs their names

@@ -192,7 +192,7 @@ def _find_dominant_format(root: Path, pattern: str, choices: DataChoices) -> tup
 
 
 def _skip_loose_files(root: Path, files: list[Path], choices: DataChoices) -> list[Path]:
-    """Leave out the files beside the folders of training and test, or of the chosen classes."""
+    """Leave out the files directly in `root`, if its subfolders are splits or chosen classes."""
     nested = [file for file in files if file.parent != root]
     _, test = _find_train_test_names({file.relative_to(root).parts[0] for file in nested})
     has_class_folders = choices.target == "folder" and list_classes(nested, "folder")

@@ -22,10 +22,14 @@ MAX_STEP_SAMPLES = 2000
 
 NOISY_LR = 0.01
 EVALUATIONS = 2
-"""Each further evaluation makes all of them noisier."""
+"""The number of evaluations in a run with noise; each further one makes all evaluations noisier."""
 
 SAMPLES_MARGIN = 2.0
-"""Real columns need more samples than normal ones, and a part of the samples is held out."""
+"""The factor by which a device needs more samples than estimated, to do without `ranges`.
+
+Real columns need more samples than normally distributed columns, and a part of the samples is held
+out.
+"""
 
 MAX_LISTED_RANGES = 64
 
@@ -41,7 +45,7 @@ RANGES_WARNING = (
 
 
 def choose_noise_settings(epsilon: float, survey: DataSurvey) -> dict[str, Any]:
-    """Return the keys of `privacy` for a budget; with `ranges` if the data are too few without.
+    """Return the keys of `privacy` for a budget; with `ranges` if the devices have few samples.
 
     Raises:
         ConfigError: if dp-accounting is not installed.
@@ -57,7 +61,7 @@ def choose_noise_settings(epsilon: float, survey: DataSurvey) -> dict[str, Any]:
 
 
 def adjust_training_to_noise(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the sections of a topology that differential privacy needs otherwise."""
+    """Return the sections of a topology that must change for differential privacy."""
     algorithm = {"name": "hier-signsgd", "lr": NOISY_LR, "edge_steps": EDGE_STEPS}
     changes = {
         "algorithm": algorithm | {"rounds": MIN_ROUNDS},
@@ -79,7 +83,9 @@ def describe_disclosures(data: DetectedData | str, topology: Mapping[str, Any]) 
     lines = []
     if isinstance(data, DetectedData) and data.columns is not None and csv is not None:
         columns = data.columns
-        inputs = [one for one in csv.features or columns.features if one not in (csv.target or ())]
+        inputs = [
+            name for name in csv.features or columns.features if name not in (csv.target or ())
+        ]
         if words := [f"`{name}`" for name in inputs if name in columns.categorical_columns]:
             lines.append(
                 f"the words in {', '.join(words)} are disclosed to all nodes; leave private "

@@ -62,8 +62,10 @@ def _generate_regression_rows(rng: Generator) -> npt.NDArray[np.float64]:
 
 def _generate_correlated_rows(rng: Generator) -> npt.NDArray[np.float64]:
     """Return six columns that are functions of two latent variables, plus noise."""
-    one, two = rng.normal(rng.normal(size=2), 1.0, (ROWS_PER_DEVICE, 2)).T
-    table = np.stack([one, two, one + two, one - two, np.tanh(one), one * 2 - two], 1)
+    first, second = rng.normal(rng.normal(size=2), 1.0, (ROWS_PER_DEVICE, 2)).T
+    table = np.stack(
+        [first, second, first + second, first - second, np.tanh(first), first * 2 - second], 1
+    )
     return np.asarray(table + 0.05 * rng.normal(size=table.shape))
 
 

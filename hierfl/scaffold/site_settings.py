@@ -40,7 +40,7 @@ def parse_hub(text: str) -> str:
     ('192.0.2.20', '[2001:db8::1]')
 
     Raises:
-        ConfigError: if it is no host, or one that other machines cannot reach.
+        ConfigError: if the text is no host, or a host that other machines cannot reach.
     """
     bare = text.strip("[]")
     host = f"[{bare}]" if bare.count(":") > 1 else bare
@@ -56,7 +56,7 @@ def parse_repeat(text: str) -> dict[str, str]:
     """Return the section `repeat` for the value of `--repeat`.
 
     Raises:
-        ConfigError: if it is neither a time of day nor a period.
+        ConfigError: if the text is neither a time of day nor a period.
     """
     section = {"at" if ":" in text else "every": text}
     try:

@@ -30,12 +30,16 @@ TOTAL_WEIGHT_DECAY = 1200
 
 MAX_METERED_EXCHANGES = 40
 MIN_LOCAL_STEPS = 14
-"""With these, the payload is below a tenth of that with a vote at every step, metrics included."""
+"""The fewest local steps between two exchanges on a metered link.
+
+With this many, the payload is below a tenth of the payload with a vote at every step, metrics
+included.
+"""
 
 METERED_EDGE_STEPS = 2
 METERED_LR = 0.006
 METERED_DECAY_SHARE = 1 / 3
-"""Adam's steps are shorter than those of signs, so the same weight decay would outweigh them."""
+"""Adam's steps are shorter than sign steps, so the same weight decay would outweigh them."""
 
 METERED_COMMENT = (
     "For metered links: a device takes `local_steps` steps of its own between two exchanges. Its "

@@ -90,7 +90,8 @@ class ProjectSettings:
         epsilon: the budget of differential privacy; None: no noise.
         boards: whether the devices are boards.
         metered: whether the devices exchange rarely, with local steps in between.
-        hub: with `hosts`, the address of the first device's machine, if it runs cloud and edges.
+        hub: with `hosts`, the address of the first device's machine, if that machine runs the cloud
+            and the edges.
         repeat: the section `repeat`; None: a single run.
     """
 

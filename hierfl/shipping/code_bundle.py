@@ -1,4 +1,4 @@
-"""The files of a user's project that travel, and their contents."""
+"""The files of a user's project that travel, which means that they go to nodes or into exports."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class UserCodeBundle:
 
     @property
     def other_paths(self) -> list[str]:
-        """Those of `paths` that are not code."""
+        """The files in `paths` that are not code."""
         project = f"{self.app_name}/pyproject.toml"
         return [path for path in self.paths if not is_code(path) and path != project]
 
@@ -85,7 +85,7 @@ class UserCodeBundle:
         return [*self.paths, *own]
 
     def list_empty_folders(self, nodes: Collection[str] = ()) -> list[str]:
-        """Return the empty folders that are for all, or for one of `nodes`."""
+        """Return the empty folders that are for all nodes, or for one of `nodes`."""
         routes = self.routes.items()
         return [path[:-1] for path, route in routes if path[-1] == "/" and route.reaches(nodes)]
 
@@ -93,8 +93,8 @@ class UserCodeBundle:
         """Return the contents of the files of `list_paths`, by path.
 
         Raises:
-            ConfigError: if they are too large, a file cannot be read, or its name has characters
-                other than those of `SAFE_PATH_PATTERN`.
+            ConfigError: if the files are too large, a file cannot be read, or a file's name has
+                characters that `SAFE_PATH_PATTERN` does not allow.
         """
         contents: dict[str, bytes] = {}
         size = 0
@@ -155,7 +155,7 @@ class UserCodeBundle:
 
 
 def is_code(path: str) -> bool:
-    """Return whether a path is that of a module, in Python or compiled."""
+    """Return whether a path names a module, in Python or compiled."""
     return path.endswith(_CODE_SUFFIXES)
 
 

@@ -1,4 +1,4 @@
-"""Walks a path with data, and lists what `file_rules` lets some nodes get of it."""
+"""Walks a path with data, and lists what `file_rules` lets some nodes get from that path."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ class DataListing:
     Attributes:
         files: the files, sorted.
         folders: the folders, also the empty ones, each before its contents.
-        links: those of both that are symbolic links.
-        withheld: the files and whole folders that they do not get, each with the reason.
+        links: the files and folders that are symbolic links.
+        withheld: the files and whole folders that the nodes do not get, each with the reason.
     """
 
     files: list[Path] = field(default_factory=list)

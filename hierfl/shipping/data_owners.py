@@ -1,4 +1,10 @@
-"""Finds the paths that a topology names as its nodes' data, for `file_rules`."""
+"""Finds the paths that a topology names as its nodes' data, for `file_rules`.
+
+A node's data may lie among the code, which goes to all nodes, but the data must reach only that
+node. So each path that `data.root` or `app.node_config` names gets owners: the nodes that read the
+path. The target of a link in the data belongs to the link's owners. A path that fits a pattern such
+as data/{name} without being a present node's data has no owners, and stays behind.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +29,10 @@ class DataOwners:
     """The nodes whose data a file or folder is.
 
     Attributes:
-        nodes: the devices that read it, and the cloud if it does; none if the name that it is
-            meant for is not in the topology.
-        is_read_from_code: whether they may look for it in their copy of the code.
-        is_common: whether the topology gives it to every device alike.
+        nodes: the nodes that read the path, which may include the cloud; empty if the path is meant
+            for a name that is not in the topology.
+        is_read_from_code: whether these nodes may look for the path in their copy of the code.
+        is_common: whether the topology gives the path to every device alike.
     """
 
     nodes: frozenset[str]
@@ -37,12 +43,13 @@ class DataOwners:
 def find_data_owners(config: Config, code: Collection[Path] = ()) -> dict[Path, DataOwners]:
     """Return the owners of `data.root`, or of the paths in `app.node_config`, by resolved path.
 
-    Whatever else fits their patterns is data too, and so is what links in the data lead to.
+    Whatever else fits the patterns in these keys is data too, and so is what links in the data lead
+    to.
 
     Args:
         config: the topology.
-        code: resolved modules and packages. In a `data.root` that has one of them, or that all
-            nodes share beside them, only the files that the reader names are data.
+        code: resolved modules and packages. In a `data.root` that contains such code, or that all
+            nodes share beside such code, only the files that the reader names are data.
 
     Raises:
         ConfigError: if `app.node_config` is wrong.
@@ -71,7 +78,7 @@ def locate_node_data(config: Config) -> dict[str, list[Path]]:
 
 
 def find_innermost(path: Path, owners: Mapping[Path, DataOwners]) -> DataOwners | None:
-    """Return the owners of the innermost data that have a resolved path."""
+    """Return the owners of a resolved path, or else of the nearest folder above it, or None."""
     return owners.get(path) or next(filter(None, map(owners.get, path.parents)), None)
 
 
@@ -123,9 +130,10 @@ def _find_root_owners(config: Config, code: Collection[Path]) -> dict[Path, Data
 def _find_unowned_data(
     pattern: Path, present: Collection[Path], code: Collection[Path]
 ) -> dict[Path, DataOwners]:
-    """Return what fits a pattern beside the `present` nodes' data, and is of their kind.
+    """Return the paths that fit a pattern, and resemble the `present` data, but belong to no node.
 
-    The kind tells a README or a subpackage from the folder of a device that has left.
+    A path resembles the data if it is of the same kind: a file, a folder or a package. The kind
+    tells a README or a subpackage from the folder of a device that has left.
     """
     if not _PLACEHOLDER_PATTERN.search(str(pattern)):
         return {}
@@ -152,7 +160,7 @@ def _describe_kind(path: Path) -> str:
 def _add_link_targets(
     config: Config, owners: dict[Path, DataOwners], code: Collection[Path]
 ) -> None:
-    """Give what a link in the data leads to to that link's owners, unless it is a device's."""
+    """Add the target of each link in the data to `owners`, unless the target is a device's data."""
     given = dict(owners)
     project = [(config.folder or Path()).resolve(), *code]
     devices = {*config.tree.devices}
@@ -229,7 +237,12 @@ def _iter_reader_paths(
 
 
 def _find_app_data_owners(config: Config, app: Path) -> dict[Path, DataOwners]:
-    """Return the owners of the paths that the node configs name, but not those of all devices."""
+    """Return the owners of the paths that the node configs of a Flower app name.
+
+    A path that all of several devices name is left out, unless it lies within a folder that only
+    some nodes name. Paths that fit a value such as data/{name}, but belong to no node, get no
+    owners.
+    """
     configs = AppNodeConfigs(config)
     devices = config.tree.devices
     project = (config.folder or Path()).resolve()

@@ -1,7 +1,9 @@
 """Chooses the files of a model folder, also where the run's paths do not say which are data.
 
-In a container or on a host, `data.root` is not the path of the data among the code. So whoever
-sends the code names its common files in the nodes' `include_files`, which their run then stores.
+In a container or on a host, `data.root` is not the path of the data among the code. An export from
+such a run could therefore take a node's data for common files. So the command that sends the code
+lists the files that all nodes get in the nodes' `include_files`. The run stores that list, and a
+later export follows the list.
 """
 
 from __future__ import annotations
@@ -106,7 +108,7 @@ def _has_local_paths(run: Config, code: Path) -> bool:
 
 
 def _make_exact_patterns(config: Config, code: UserCodeBundle) -> tuple[str, ...]:
-    """Return the patterns of the files and empty folders that all get, beside imported modules."""
+    """Return the patterns of the files and empty folders that all nodes get, beside modules."""
     common = [
         path
         for path, route in code.routes.items()
@@ -128,7 +130,11 @@ def _list_routes(config: Config, patterns: tuple[str, ...]) -> Mapping[str, File
 
 
 def _group_paths(common: list[str], routes: Mapping[str, FileRoute]) -> tuple[str, ...]:
-    """Return patterns for the folders, or their files of one suffix, that have only these paths."""
+    """Return patterns for whole folders, or for a folder's files of one suffix.
+
+    A pattern is made only if no other path of `routes` than the `common` ones would match, apart
+    from the files of `QUIET_REASONS`.
+    """
     others = [
         PurePosixPath(path)
         for path in routes.keys() - common

@@ -60,7 +60,7 @@ def describe_reasons(
 def describe_withheld_files(
     reasons: Mapping[Path, FileReason], folder: Path, subject: str = "These files"
 ) -> list[str]:
-    """Return the lines on files that stay behind; those that the user can send come first."""
+    """Return the lines on files that stay behind; files that the user can send come first."""
     lines = []
     for is_certain, remedy in ((False, ", unless include_files names them"), (True, "")):
         if files := {

@@ -13,12 +13,12 @@ from hierfl.errors import ConfigError
 
 
 class FilePatterns:
-    """Patterns that start at a folder.
+    """A list of patterns as in .gitignore, which are relative to a folder.
 
     Args:
-        key: their key, for errors.
+        key: the configuration key that holds the patterns, for error messages.
         patterns: the patterns.
-        folder: an absolute path.
+        folder: the absolute path of the folder at which the patterns start.
 
     Raises:
         ConfigError: if a pattern is not valid.
@@ -29,7 +29,7 @@ class FilePatterns:
         try:
             lines = [(text, re.sub(r"^(!?)\./", r"\1/", text)) for text in patterns]
             self._all = GitIgnoreSpec.from_lines(line for _, line in lines)
-            self._each = {
+            self._specs_by_pattern = {
                 text: GitIgnoreSpec.from_lines([line.removeprefix("!")]) for text, line in lines
             }
         except (TypeError, ValueError, re.error) as error:
@@ -41,7 +41,7 @@ class FilePatterns:
         }
 
     def __bool__(self) -> bool:
-        return bool(self._each)
+        return bool(self._specs_by_pattern)
 
     def match_path(self, path: Path) -> bool:
         """Return whether the patterns choose a path."""
@@ -50,14 +50,18 @@ class FilePatterns:
     def has_text(self, text: str, file: Path | None = None, but_not: Path | None = None) -> bool:
         """Return whether a pattern spells out a text, in which `/` is the start or end of a name.
 
-        `//` is the start of a pattern. With `file`, only patterns that choose it count, and of
-        these only those that do not choose `but_not`.
+        `//` is the start of a pattern. With `file`, only the patterns count that choose `file` and
+        do not choose `but_not`.
 
         >>> patterns = FilePatterns("", ["lab/*.key"], Path.cwd())
         >>> [patterns.has_text(text, Path("lab/a.key")) for text in ("/lab/", ".key/", "/a.key/")]
         [True, True, False]
         """
-        found = [self._each[one] for one, spelling in self._spellings.items() if text in spelling]
+        found = [
+            self._specs_by_pattern[pattern]
+            for pattern, spelling in self._spellings.items()
+            if text in spelling
+        ]
         if file is None:
             return bool(found)
         if but_not is not None:
@@ -65,7 +69,10 @@ class FilePatterns:
         return any(self._match(spec, file) for spec in found) and self.match_path(file)
 
     def spell_path(self, path: Path) -> str:
-        """Return the text for `has_text` of a whole path; outside of the folder, of its name."""
+        """Return the text with which `has_text` finds a pattern that spells out a whole path.
+
+        For a path outside of the folder, the text has only the path's last name.
+        """
         relative = Path(os.path.abspath(path).removeprefix(self._prefix))
         return f"/{path.name}/" if relative.is_absolute() else f"//{relative.as_posix()}/"
 
@@ -74,8 +81,12 @@ class FilePatterns:
         return any(self.match_path(folder / Path(text).name) for text in self._spellings)
 
     def list_unmatched(self, paths: Collection[str]) -> list[str]:
-        """Return the patterns that match none of some relative paths; a folder's ends in `/`."""
-        return [text for text, spec in self._each.items() if not any(map(spec.match_file, paths))]
+        """Return the patterns that match none of some relative paths; folders end in `/`."""
+        return [
+            text
+            for text, spec in self._specs_by_pattern.items()
+            if not any(map(spec.match_file, paths))
+        ]
 
     def _match(self, spec: GitIgnoreSpec, path: Path) -> bool:
         # Data outside of the folder are matched by their absolute path, and so by their name.

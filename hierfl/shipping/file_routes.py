@@ -16,7 +16,7 @@ class FileReason(StrEnum):
     DATA = "data"
     LINK_TARGET = "sent through a link"
 
-    # These hold whatever `include_files` says.
+    # These reasons hold whatever `include_files` says.
     PRIVATE_KEY = "has a private key"
     COMMAND_FILE = "this federation's topology, hosts, logins or results"
     OTHERS_DATA = "another node's data"
@@ -24,7 +24,7 @@ class FileReason(StrEnum):
     BROKEN_LINK = "a broken or circular link, or no regular file"
     UNREADABLE = "cannot be read"
 
-    # These hold unless `include_files` names the file.
+    # These reasons hold unless `include_files` names the file.
     NOT_NAMED = "include_files does not name it"
     NOT_BUNDLED = "left out by fab-include or fab-exclude"
     NOT_IMPORTED = "neither imported, nor in one of your packages"
@@ -59,11 +59,11 @@ QUIET_REASONS = {FileReason.CACHE, FileReason.HIDDEN, FileReason.NOT_IMPORTED}
 
 @dataclass(frozen=True)
 class FileRoute:
-    """The recipients of a file; for a folder, whether anything in it can have some.
+    """The recipients of a file; for a folder, whether anything in it can have recipients.
 
     Attributes:
-        reason: why these get it, or why nobody does.
-        nodes: the nodes that get it; None: all nodes, and exports.
+        reason: why the recipients get the file, or why nobody does.
+        nodes: the nodes that get the file; None: all nodes, and exports.
     """
 
     reason: FileReason
@@ -71,9 +71,9 @@ class FileRoute:
 
     @property
     def stays(self) -> bool:
-        """Whether nobody gets it."""
+        """Whether nobody gets the file."""
         return self.nodes == frozenset()
 
     def reaches(self, nodes: Collection[str]) -> bool:
-        """Return whether a machine with these nodes gets it."""
+        """Return whether a machine with these nodes gets the file."""
         return self.nodes is None or not self.nodes.isdisjoint(nodes)

@@ -36,7 +36,10 @@ _HIDDEN_SECRET_PATTERN = re.compile(
 
 
 class _Guess(NamedTuple):
-    """A reason to stay, and the texts of which a pattern must spell out one to override it."""
+    """A guessed reason why a file stays behind, and the texts that override the guess.
+
+    A pattern overrides the guess if the pattern spells out one of `texts`.
+    """
 
     reason: FileReason
     texts: tuple[str, ...]
@@ -60,12 +63,13 @@ class FileRules:
         config: the topology as the user wrote it; None for an app that has none.
         folder: the folder of the app, or from which the modules are imported.
         modules: the user's modules that the topology names; None: the folder is an app's.
-        private: this command's topology, hosts file and the like; none if it does not know them.
-        knows_data: False if the topology's paths are those of another machine.
+        private: this command's topology, hosts file and the like; empty if the command does not
+            know these files.
+        knows_data: False if the topology's paths refer to another machine.
 
     Attributes:
         included: the patterns of `include_files`.
-        key: equal for equal rules.
+        key: a text that is equal for equal rules, under which results are cached.
 
     Raises:
         ConfigError: if a pattern or an app's pyproject.toml is not valid.
@@ -117,8 +121,8 @@ class FileRules:
 
         Args:
             entry: the file or folder.
-            as_data: whether it is sent as a part of a node's data, instead of with the code.
-            is_imported: whether a module that `include_files` names imports it.
+            as_data: whether the entry is sent as a part of a node's data, instead of with the code.
+            is_imported: whether a module that `include_files` names imports the entry.
 
         Raises:
             OSError: if a folder cannot be read.
@@ -293,16 +297,19 @@ class FileRules:
 
     @cached_property
     def _owners(self) -> dict[Path, DataOwners]:
-        """The data by path. Finding their links takes a walk, which code alone does not need."""
+        """The owners of the data, by path. Finding links takes a walk, which code does not need."""
         if (config := self._config) is None:
             return {}
-        sources = filter(None, (find_module_source(self.folder, one) for one in self.modules))
+        sources = filter(None, (find_module_source(self.folder, module) for module in self.modules))
         code = [(self.folder / source).resolve() for source in sources]
         return compute_once(self._data_key, lambda: find_data_owners(config, code))
 
 
 def _guess_linked_data(entry: FolderEntry) -> Iterator[_Guess]:
-    """A linked folder that is no package is usually a disk with data: only its modules travel."""
+    """Yield a guess for each linked folder that is no package, at or above an entry.
+
+    Such a folder is usually a disk with data, so only its modules travel.
+    """
     for link in (entry, *entry.iter_parents()):
         is_disk = link.is_link and link.is_folder and "__init__.py" not in link.names
         if is_disk and not (entry.is_folder and _has_modules(entry.path)):

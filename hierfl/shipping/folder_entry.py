@@ -15,11 +15,12 @@ class FolderEntry:
 
     Attributes:
         path: the path as the walk has taken it.
-        parent: the entry of its folder; None at the walk's start.
+        parent: the entry of the enclosing folder; None at the walk's start.
         real: the absolute path without links.
-        is_link: whether it is a link or a junction below the walk's start.
-        is_file: whether it is a file, or leads to one.
-        is_folder: the same for a folder; a link back to a folder above it is neither.
+        is_link: whether the path is a link or a junction below the walk's start.
+        is_file: whether the path is a file, or leads to a file.
+        is_folder: whether the path is a folder, or leads to a folder. A link back to a folder above
+            the link is neither a file nor a folder.
     """
 
     def __init__(self, path: Path, parent: FolderEntry | None = None) -> None:
@@ -46,7 +47,7 @@ class FolderEntry:
         return (FolderEntry(self.path / name, self) for name in sorted(self.names))
 
     def iter_parents(self) -> Iterator[FolderEntry]:
-        """Yield the folders above it, up to the walk's start."""
+        """Yield the folders above this entry, up to the walk's start."""
         folder = self.parent
         while folder is not None:
             yield folder

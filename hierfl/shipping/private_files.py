@@ -66,7 +66,7 @@ def resembles_key(name: str, head: bytes) -> bool:
 
 
 def is_backup(name: str, neighbours: Collection[str]) -> bool:
-    """Return whether a name is that of an editor's backup, or of a copy beside its original.
+    """Return whether a file is named like an editor's backup, or like a copy beside its original.
 
     >>> is_backup("nets.py.save", ["nets.py"]), is_backup("scaler.save", ["scaler.py"])
     (True, False)
@@ -77,7 +77,10 @@ def is_backup(name: str, neighbours: Collection[str]) -> bool:
 
 
 def recognize_folder(folder: Path, names: Collection[str], is_certs: bool) -> FileReason | None:
-    """Return why a folder with `names` stays as a whole, if it does; `is_certs`: security.certs."""
+    """Return why a whole folder stays behind; None if its files are judged one by one.
+
+    `names` are the names in the folder, and `is_certs` says whether it is `security.certs`.
+    """
     if {"settings.json", "hierfl_micro.py"}.issubset(names) or (
         "src" in names and (folder / "src/hierfl_settings.h").exists()
     ):

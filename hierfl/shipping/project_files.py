@@ -28,7 +28,7 @@ from hierfl.shipping.project_dependencies import read_dependencies
 
 
 def list_project_files(config: Config, private: Iterable[Path | None] = ()) -> UserCodeBundle:
-    """Return the files of a topology's code; the arguments are those of `FileRules`.
+    """Return the files of a topology's code; see `FileRules` for the arguments.
 
     Raises:
         ConfigError: if a module is missing or has a syntax error, or a pattern is not valid.
@@ -48,7 +48,7 @@ def list_code_files(rules: FileRules, suffixes: tuple[str, ...] = ()) -> UserCod
 
 
 class _CodeWalker:
-    """One walk; see `list_code_files`."""
+    """Walks a project's folder once, and collects the route of each file; see `list_code_files`."""
 
     def __init__(self, rules: FileRules, suffixes: tuple[str, ...]) -> None:
         self._rules = rules
@@ -56,7 +56,7 @@ class _CodeWalker:
         self._suffixes = suffixes
         self._sources: set[Path] = set()
         self._routes: dict[Path, FileRoute] = {}
-        self._folders: set[Path] = set()  # those of `_routes`: they are empty, or stay as a whole
+        self._folders: set[Path] = set()  # the keys of `_routes` that are empty or withheld folders
         self._passed: set[str] = set()  # all that a pattern could have matched
 
     def list_files(self) -> UserCodeBundle:
@@ -106,7 +106,7 @@ class _CodeWalker:
         imports = self._list_imports(file, is_strict=False)
         yield from imports
         if not any("." in part for part in (*package, name)):
-            yield from (".".join([*package, one]) for one in (name, *imports))
+            yield from (".".join([*package, module]) for module in (name, *imports))
 
     def _list_imports(self, file: Path, is_strict: bool) -> list[str]:
         try:

@@ -1,7 +1,7 @@
 """What a topology needs on a machine beside the core of hierfl: extras, own code and an encoder.
 
-`hierfl deploy` installs and copies these, `hierfl compose` mounts them, and `hierfl doctor` checks
-them. A reader or a key that needs an extra gets one line in `EXTRA_RULES`.
+`hierfl deploy` installs and copies these requirements, `hierfl compose` mounts them, and
+`hierfl doctor` checks them. A reader or a key that needs an extra gets one line in `EXTRA_RULES`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ class ExtraRule:
         applies: returns whether a configuration needs the extra.
         roles: the roles of the nodes that need the extra.
         is_optional: whether nodes may do without the extra, depending on what the topology does
-            not show, such as the formats of their files. It is installed, but not insisted on.
+            not show, such as the formats of their files. Such an extra is installed, but not
+            insisted on.
     """
 
     extra: str
@@ -153,7 +154,7 @@ def parse_requirements(texts: Iterable[str], source: str = "dependencies") -> li
     """Parse requirements for pip, such as `torch>=2.5`.
 
     Raises:
-        ConfigError: if one is malformed; the message begins with `source`.
+        ConfigError: if a requirement is malformed; the message begins with `source`.
     """
     requirements = []
     for text in texts:

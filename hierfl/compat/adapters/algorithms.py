@@ -1,7 +1,8 @@
-"""Algorithms of a user's own that have the names of earlier releases.
+"""Adapts a user's algorithm whose methods have the names of earlier releases.
 
-Openings and local steps, methods of `Algorithm` there, are the classes `RoundOpening` and
-`LocalSteps`. Without them, the former methods would never be called.
+In those releases, a round's opening and local steps were methods of `Algorithm`. Today they belong
+to the mixins `RoundOpening` and `LocalSteps`, and without these mixins the former methods would
+never be called. So `adapted` derives a subclass that has the mixins and both names.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ BIASED = {"sign", "topk", "topk-sign"}
 def adapted(found: type[Algorithm]) -> type[Algorithm]:
     """Return an algorithm with present names in addition to the former ones.
 
-    Methods that are missing stay abstract, and are reported like those of any algorithm.
+    Methods that are missing stay abstract, and are reported like the missing methods of any
+    algorithm.
     """
     connect_overrides(found)  # also those that were assigned after the class statement
     former = {old: new for old, new in METHODS.items() if _is_former(found, old, *new)}

@@ -37,7 +37,7 @@ def _make_time(presence: MemberPresence, default: float | None) -> property:
             child.member.since = value
 
     return property(
-        lambda one: one.member.since if one.member.presence is presence else default, write
+        lambda child: child.member.since if child.member.presence is presence else default, write
     )
 
 

@@ -17,7 +17,7 @@ own_stream = None
 def streams_of(
     devices: int, total: Callable[[], BallotAccumulator] | None = None
 ) -> ConnectionPool | None:
-    """Return how a process with so many devices connects them; see `SharedStreams`."""
+    """Return the value of `connect` for a process with `devices` devices; see `SharedStreams`."""
     return own_stream if devices == 1 else SharedStreams(total).open
 
 
@@ -25,10 +25,10 @@ class SharedStreams:
     """Lets the devices of a process share a connection.
 
     Args:
-        total: returns an empty sum of ballots; None: their parents need each ballot.
+        total: returns an empty sum of ballots; None: the devices' parents need each ballot.
 
     Attributes:
-        open: the value of `connect` for each of their clients.
+        open: the value of `connect` for the client of each device.
     """
 
     def __init__(self, total: Callable[[], BallotAccumulator] | None = None) -> None:

@@ -13,5 +13,5 @@ from hierfl.rounds.outcome import ModelKeeper
 def fetch_missed_model(
     config: Config, parent: ChildOptions, folder: Path, others: Sequence[ChildOptions] = ()
 ) -> bool:
-    """Fetch the final model of a single run from a parent; return whether one has offered it."""
+    """Fetch the final model of a single run from a parent; return whether a parent offered it."""
     return config.repeat is None and ModelKeeper(config, folder).wait_for_model([parent, *others])

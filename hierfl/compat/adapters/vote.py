@@ -8,9 +8,10 @@ from hierfl.numerics.buffers import BytesLike, PackedBits, make_read_only
 
 
 def break_ties(bits: BytesLike, ties: BytesLike | None, replacement: BytesLike) -> PackedBits:
-    """Return `bits`, with the bits where `ties` is 1 replaced by those of `replacement`.
+    """Return `bits`, with the bits where `ties` is 1 replaced by the bits of `replacement`.
 
-    All have the same length. The result is read-only. The spare bits of `replacement` are ignored.
+    All arguments have the same length. The result is read-only. The spare bits of `replacement` are
+    ignored.
     """
     chosen = np.frombuffer(bits, np.uint8).copy()
     if ties is not None:

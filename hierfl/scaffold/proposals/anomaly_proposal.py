@@ -24,7 +24,11 @@ FALSE_ALARMS = 0.01
 RECENT_ROWS = 20
 
 HELD_OUT_SHARE = 0.3
-"""More than for other tasks, since the threshold depends on the few highest held-out scores."""
+"""The share of the samples that a reconstruction holds out.
+
+The share is larger than for other tasks, since the alarm's threshold depends on the few highest
+held-out scores.
+"""
 
 MAX_LABEL_VALUES = 30
 
@@ -51,7 +55,7 @@ def propose_alarms(found: FoundFiles, proposal: ReaderProposal) -> ReaderProposa
 def propose_table_alarms(
     found: FoundFiles, proposal: ReaderProposal, tables: Sequence[CsvFile]
 ) -> ReaderProposal:
-    """Like `propose_alarms`, with a scaling for each device, and without labels as inputs.
+    """Add alarms to a proposal for tables, scale per device, and remove labels from the inputs.
 
     Raises:
         ConfigError: if `found.target`, which names the label, is no column.

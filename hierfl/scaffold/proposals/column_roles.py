@@ -66,7 +66,7 @@ def find_axis_columns(names: Sequence[str]) -> list[str]:
     (['X', 'Y', 'Z'], [])
     """
     triples = zip(names, names[1:], names[2:], strict=False)
-    return next(([*one] for one in triples if ",".join(one).casefold() == "x,y,z"), [])
+    return next(([*triple] for triple in triples if ",".join(triple).casefold() == "x,y,z"), [])
 
 
 def classify_table_columns(
@@ -132,7 +132,7 @@ def _collect_column_names(tables: Sequence[CsvFile]) -> tuple[list[str], list[Cs
 def _find_column_kinds(
     root: Path, names: Sequence[str], tables: Sequence[CsvFile]
 ) -> tuple[dict[str, bool | None], dict[str, str]]:
-    """Return `_is_text` of each column that all tables have once, and a reason for each other."""
+    """Return `_is_text` of each column that all tables have once, and why others are left out."""
     kinds: dict[str, bool | None] = {}
     left_out: dict[str, str] = {}
     for name in names:
@@ -258,7 +258,7 @@ def _inspect_column(
 
 
 def _merge_class_names(categories_by_table: Sequence[WordsAndRows]) -> Sequence[str]:
-    """Return a column's distinct values in all files; () unless each file's look like classes."""
+    """Return a column's distinct values in all files; () if a file has too many for classes."""
     if not all(are_plausible_categories(words, rows) for words, rows in categories_by_table):
         return ()
     return deduplicate_class_names(chain(*(words for words, _ in categories_by_table)))

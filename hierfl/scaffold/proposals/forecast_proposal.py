@@ -34,7 +34,7 @@ USUAL_WINDOW = 32
 MAX_WINDOW = 200
 
 MIN_WINDOW = 8
-"""Gaps do not shorten a window below this; it is padded."""
+"""Gaps do not shorten a window below this number of rows; the window is padded instead."""
 
 MIN_USED_SHARE = 0.8
 """The share of the possible samples that the length of the window must leave."""
@@ -46,7 +46,7 @@ MIN_REST_SHARE = 0.02
 """A target rests if this share of its values is zero, or of its windows is quiet."""
 
 MAX_QUIET_STEP = 0.1
-"""The mean step of a quiet window, as a share of that of its series."""
+"""The mean step of a quiet window, as a share of the mean step of its series."""
 
 _SECONDS_PER_UNIT = {
     "ms": 0.001,
@@ -64,7 +64,7 @@ def offer_forecast(proposal: ReaderProposal, tables: Sequence[CsvFile]) -> Reade
     """Add the columns that can be forecast, if the rows have times that mostly rise."""
     columns = proposal.columns
     assert columns is not None
-    table = max(tables, key=lambda one: len(one.sample_cells[0]))
+    table = max(tables, key=lambda table: len(table.sample_cells[0]))
     positions = find_time_columns(table.sample_cells, table.names)
     steps = np.diff(parse_time_columns(table.sample_cells, positions))
     if (steps > 0).sum() <= 4 * (steps < 0).sum():
@@ -77,7 +77,7 @@ def offer_forecast(proposal: ReaderProposal, tables: Sequence[CsvFile]) -> Reade
 def propose_forecast(
     proposal: ReaderProposal, devices: Sequence[Sequence[CsvFile]], horizon: str
 ) -> ReaderProposal:
-    """Return a proposal that forecasts the target from its own past and that of other columns.
+    """Return a proposal that forecasts the target from the past of the target and other columns.
 
     Args:
         proposal: the proposal so far, with the target, the task and the roles of the columns.
@@ -138,7 +138,7 @@ def count_horizon_rows(horizon: str, step_s: float | None) -> int:
     """Return the option `--horizon` in rows, given the seconds between two rows if known.
 
     Raises:
-        ConfigError: if it is malformed, or no whole number of rows from 1 up.
+        ConfigError: if the horizon is malformed, or no whole number of rows from 1 up.
 
     >>> count_horizon_rows("3", None), count_horizon_rows("1.5h", 600.4)
     (3, 9)
@@ -174,7 +174,7 @@ def _select_inputs(
     columns: ColumnRoles, tables: Sequence[CsvFile], target: str, series: Sequence[str]
 ) -> ColumnRoles:
     """Return the roles with the target and the other readings as the features."""
-    table = max(tables, key=lambda one: len(one.sample_cells[0]))
+    table = max(tables, key=lambda table: len(table.sample_cells[0]))
     times = [table.names[at] for at in find_time_columns(table.sample_cells, table.names)]
     if target in times:
         raise ConfigError("--forecast", f"{target!r} is the time of a row", "Name a reading.")
@@ -195,13 +195,16 @@ def _choose_model_options(targets: Sequence[Array], window: int) -> dict[str, fl
     values = np.concatenate([np.zeros(0), *targets])
     if len(values) and values.min() == 0 and (values == 0).mean() >= MIN_REST_SHARE:
         options["nonnegative"] = True
-    steps = [abs(np.diff(one)) for one in targets if len(one) > window and np.ptp(one)]
+    steps = [abs(np.diff(series)) for series in targets if len(series) > window and np.ptp(series)]
     is_quiet = [
-        sliding_window_view(one, window - 1).mean(1) < MAX_QUIET_STEP * one.mean() for one in steps
+        sliding_window_view(changes, window - 1).mean(1) < MAX_QUIET_STEP * changes.mean()
+        for changes in steps
     ]
     if steps and np.concatenate(is_quiet).mean() >= MIN_REST_SHARE:
-        # A larger step than that of the calmest series would add noise to its forecasts.
-        options["min_step"] = float(f"{min(one.mean() for one in steps) / values.std():.1g}")
+        # A larger step than the mean step of the calmest series would add noise to its forecasts.
+        options["min_step"] = float(
+            f"{min(changes.mean() for changes in steps) / values.std():.1g}"
+        )
     return options
 
 

@@ -44,7 +44,7 @@ _IDENTIFIER_PATTERN = re.compile(
 _KINDS = ".*type|kind|class|category|label|target|mode|state|status|activity|gesture|fault"
 _KIND_PATTERN = re.compile(rf"(.*[\W_])?({_KINDS})([\W_]?(id|code))?", re.IGNORECASE)
 _CODED_PATTERN = re.compile(rf"({_OWNERS}|{_THINGS})([\W_]?(code|name))?", re.IGNORECASE)
-"""Matches names that can also be those of readings or kinds, so that the cells must be codes."""
+"""Matches names that can also name readings or kinds; the cells must then be codes to identify."""
 
 _COUNTER_PATTERN = re.compile(r"seq|sequence|packet|record|sample|frame|counter", re.IGNORECASE)
 
@@ -85,7 +85,7 @@ def exclude_identifiers(
 
 
 def set_identifiers_aside(proposal: ReaderProposal, tables: Sequence[CsvFile]) -> ReaderProposal:
-    """Remove identifiers from the inputs; labelled rows that share one are held out together."""
+    """Remove identifiers from the inputs; hold out the labelled rows of an identifier together."""
     assert proposal.columns is not None
     if "long" in proposal.settings:
         return proposal
@@ -95,7 +95,7 @@ def set_identifiers_aside(proposal: ReaderProposal, tables: Sequence[CsvFile]) -
         return proposal
     # People come first: a patient's other visits give a held-out visit away.
     for name in sorted(
-        columns.excluded, key=lambda one: not re.match(f"(?i){_PEOPLE}|{_OWNERS}", one)
+        columns.excluded, key=lambda column: not re.match(f"(?i){_PEOPLE}|{_OWNERS}", column)
     ):
         if name != proposal.target and is_identifier(name, tables) and _groups_rows(name, tables):
             return replace(proposal, settings={**proposal.settings, "series": [name]})

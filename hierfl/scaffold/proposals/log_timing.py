@@ -50,7 +50,7 @@ class LogTiming:
         stretches: the runs of rows without a gap.
         series_rows: the number of rows of each series.
         span_s: the longest time that a device's log covers; 0 if a device has no times.
-        date_orders: the values of `csv.dates` with which all times are read as they are without.
+        date_orders: the values of `csv.dates` that give the same times as the automatic detection.
         is_utc: whether all times are in UTC, and so do not show the local clock.
         targets: the target's numbers in each series, without the missing ones.
     """
@@ -65,7 +65,9 @@ class LogTiming:
     @property
     def step_s(self) -> float | None:
         """The usual seconds between two rows; None if they have no times, or irregular ones."""
-        steps = count_time_steps((one.step, one.rows) for one in self.stretches if one.step)
+        steps = count_time_steps(
+            (stretch.step, stretch.rows) for stretch in self.stretches if stretch.step
+        )
         return steps[0][0] if steps else None
 
 
@@ -108,10 +110,10 @@ def measure_log_timing(
 def find_series_columns(tables: Sequence[CsvFile], target: str) -> list[str]:
     """Return the columns that tell the series in a file apart; [] if it seems to have one.
 
-    These are one or two columns with which repeated times become unique, or else a column with a
-    name such as `station` and many rows for each of its values.
+    The result is one or two columns with which repeated times become unique, or else a column with
+    a name such as `station` and many rows for each of its values.
     """
-    table = max(tables, key=lambda one: len(one.sample_cells[0]))
+    table = max(tables, key=lambda table: len(table.sample_cells[0]))
     times = find_time_columns(table.sample_cells, table.names)
     names = [
         name

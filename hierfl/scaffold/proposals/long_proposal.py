@@ -1,4 +1,9 @@
-"""Recognizes long tables for `hierfl init`, and proposes the key `long` for them."""
+"""Recognizes long tables for `hierfl init`, and proposes the key `long` for them.
+
+A long table has a row for each single reading, with its time, its sensor and its value, as in the
+exports of Home Assistant and InfluxDB. A model needs a column for each sensor instead, and the key
+`long` makes the reader convert the table.
+"""
 
 from __future__ import annotations
 
@@ -168,7 +173,7 @@ def _find_sensor_columns(cells: Cells, names: Sequence[str]) -> list[str]:
     sensor: list[str] = []
     count = 1
     for name in (*sorted(named, key=lambda name: -len({*cells[name]})), *words):
-        new_count = len({*zip(*(cells[one] for one in (*sensor, name)), strict=True)})
+        new_count = len({*zip(*(cells[column] for column in (*sensor, name)), strict=True)})
         if count < new_count <= len(cells[name]) / 2:
             sensor.append(name)
             count = new_count
@@ -178,7 +183,7 @@ def _find_sensor_columns(cells: Cells, names: Sequence[str]) -> list[str]:
 
 def _are_sensors_parallel(names: Sequence[str], times: Array) -> bool:
     """Return whether the names take turns in nearly all rows, or come with the same times again."""
-    changes = np.array([one != other for one, other in pairwise(names)])
+    changes = np.array([before != after for before, after in pairwise(names)])
     steps = np.diff(times)
     if not changes.any():
         return False

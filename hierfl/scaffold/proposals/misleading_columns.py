@@ -19,10 +19,10 @@ MIN_ROWS_PER_CLASS = 5
 
 
 def find_sensor_words(tables: Sequence[CsvFile], names: Sequence[str]) -> list[str]:
-    """Return those of the named columns whose words seem to name sensors, and not classes.
+    """Return the columns among `names` whose words seem to name sensors, and not classes.
 
     Such a column has a name like `station`, or each time occurs once with each of several of its
-    words, or its words follow from those of a column like `station`, as units do.
+    words, or its words follow from the words of a column like `station`, as units do.
     """
     table = max(tables, key=lambda table: len(table.sample_cells[0]))
     named = [*filter(SENSOR_COLUMN_PATTERN.fullmatch, names)]

@@ -55,7 +55,7 @@ def _is_log(tables: Sequence[CsvFile]) -> bool:
     if not (columns := find_time_columns(table.sample_cells, table.names)):
         return False
     times = parse_time_columns(table.sample_cells, columns, Csv())
-    # Rows with equal times can be those of several stations.
+    # Rows with equal times can come from several stations.
     return measure_time_step(times) is not None and bool((np.diff(times) > 0).mean() > 0.9)
 
 
@@ -96,7 +96,10 @@ def _add_incomplete_columns(
 
 
 def _may_be_renamed(name: str, tables: Sequence[CsvFile]) -> bool:
-    """Return whether a file without a column has another one, which no file with it has."""
+    """Return whether the files that lack a column may have that column under another name.
+
+    That is so if such a file has a column that is absent from all files with the column `name`.
+    """
     layouts = {tuple(table.names): table for table in tables}.values()
     having = [table for table in layouts if table.index.place(name) != ABSENT_COLUMN]
     others = {other for table in layouts if table not in having for other in table.names if other}

@@ -1,6 +1,7 @@
 """Extends the readers of tables and sound by the methods that only `hierfl init` calls.
 
-Their heuristics read the files, and so build on the readers, which must not import them in turn.
+The heuristics of these methods read the files, and so build on the readers. The readers must not
+import the heuristics in turn, so the methods are added here, in subclasses.
 """
 
 from __future__ import annotations

@@ -48,10 +48,10 @@ USUAL_WINDOW = 100
 """The rows of a proposed window, if the recordings are twice as long."""
 
 MAX_WHOLE_RECORDING = 256
-"""Many recordings of one length up to this, such as gestures, are one window each."""
+"""Many equally long recordings of at most so many rows, such as gestures, are one window each."""
 
 MIN_WHOLE_RECORDINGS = 10
-"""How many such recordings each class needs."""
+"""How many recordings each class needs, for each recording to become one window."""
 
 MIN_RUN_ROWS = 20
 """A label changes seldom if each class usually lasts for this many rows."""
@@ -208,7 +208,11 @@ def _find_activity_column(
 def _propose_lasting_label(
     proposal: ReaderProposal, tables: Sequence[CsvFile], sampling: _RowTiming
 ) -> ReaderProposal | None:
-    """Add windows for recordings, and else a note; None if the label changes often."""
+    """Return a proposal for a label that lasts for many rows; None if the label changes often.
+
+    The proposal gets windows if the rows are recorded signals, and otherwise a note on how to set
+    windows by hand.
+    """
     label = proposal.target
     assert label is not None and proposal.columns is not None
     if sampling.is_unordered:
@@ -249,9 +253,9 @@ def _propose_signal_regression(
     if sampling.is_log or len(numbers) > MAX_SIGNAL_COLUMNS:
         return None
     probes = probe_columns(tables, [target, *numbers])
-    values = [one[target] for one in probes]
-    is_slow = is_smooth(values, 0.95) or not any(np.ptp(one) for one in values)
-    signals = sum(oscillates([one[name] for one in probes]) for name in numbers)
+    values = [probe[target] for probe in probes]
+    is_slow = is_smooth(values, 0.95) or not any(np.ptp(piece) for piece in values)
+    signals = sum(oscillates([probe[name] for probe in probes]) for name in numbers)
     if not is_slow or oscillates(values) or 2 * signals < max(1, len(numbers)):
         return None
     lengths = [*filter(None, map(count_table_rows, tables))]
@@ -330,7 +334,7 @@ def _ask_about_folders(
 def _propose_file_classes(
     proposal: ReaderProposal, tables: Sequence[CsvFile], sampling: _RowTiming, rule: str
 ) -> ReaderProposal:
-    """Return the proposal for recordings whose class is that of their file."""
+    """Return the proposal for recordings whose class follows from their file's name or folder."""
     assert proposal.columns is not None
     runs: dict[str, list[int]] = {}
     for table in tables:
@@ -382,7 +386,7 @@ def _add_windows(
         name
         for name in numbers
         if _is_counter_column(name, tables)
-        or (len(numbers) > 1 and is_clock([one[name] for one in probes]))
+        or (len(numbers) > 1 and is_clock([probe[name] for probe in probes]))
     ]
     reasons = dict.fromkeys(clocks, ROW_NUMBER_REASON)
     series = [

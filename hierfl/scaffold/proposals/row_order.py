@@ -1,4 +1,9 @@
-"""Finds out for `hierfl init` whether the order of a table's rows carries information."""
+"""Finds out for `hierfl init` whether the order of a table's rows carries information.
+
+A model should see windows of rows if the rows are a signal over time, but single rows if they are
+independent samples. A table that is merely sorted can look like a signal. The functions here tell
+these cases apart by statistics of the first rows, such as each column's autocorrelation.
+"""
 
 from __future__ import annotations
 
@@ -90,10 +95,12 @@ def are_labelled_signals(probes: Sequence[ColumnValues], label: str) -> bool:
     """Return whether rows with a lasting label are signals, and not only sorted by their class."""
     if not probes:
         return False
-    borders = [np.flatnonzero(np.diff(np.nan_to_num(one[label], nan=-1))) + 1 for one in probes]
+    borders = [np.flatnonzero(np.diff(np.nan_to_num(probe[label], nan=-1))) + 1 for probe in probes]
     runs = {
         name: [
-            run for one, at in zip(probes, borders, strict=True) for run in np.split(one[name], at)
+            run
+            for probe, at in zip(probes, borders, strict=True)
+            for run in np.split(probe[name], at)
         ]
         for name in probes[0]
     }
@@ -104,12 +111,12 @@ def are_labelled_signals(probes: Sequence[ColumnValues], label: str) -> bool:
     ]
     # Rows that are sorted by a size are smooth in all columns that depend on the size.
     is_sorted = any(map(_is_sorted_in_each_run, columns))
-    signals = [oscillates(one) or (is_smooth(one) and not is_sorted) for one in columns]
+    signals = [oscillates(pieces) or (is_smooth(pieces) and not is_sorted) for pieces in columns]
     if 2 * sum(signals) > len(columns) or 3 * sum(map(oscillates, columns)) >= len(columns) > 0:
         return True
     # A signal that is sampled too slowly for its frequencies looks like independent noise.
     has_returning_class = any(
-        len(at) >= len(np.unique(one[label])) for one, at in zip(probes, borders, strict=True)
+        len(at) >= len(np.unique(probe[label])) for probe, at in zip(probes, borders, strict=True)
     )
     return has_returning_class and 2 * sum(map(_differs_in_strength, columns)) > len(columns)
 

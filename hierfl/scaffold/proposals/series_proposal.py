@@ -1,4 +1,9 @@
-"""Finds for `hierfl init` the machines or people of a table, and windows for their slow values."""
+"""Finds for `hierfl init` the machines or people of a table, and windows for their slow values.
+
+A table often has the rows of many machines, with a column that numbers them, and a target that
+changes slowly, such as the remaining life. That column then becomes `series` instead of an input,
+and the target is predicted from a window of the same machine's rows.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,7 @@ _AGE_PATTERN = re.compile(r"(.*[\W_])?(age|cycle|hour|day|week|month|year)s?([\W
 
 
 def propose_series(proposal: ReaderProposal, tables: Sequence[CsvFile]) -> ReaderProposal:
-    """Make `series` of a feature like `unit` whose whole numbers each have many rows.
+    """Move a column like `unit`, whose whole numbers each have many rows, from inputs to `series`.
 
     Such a number says nothing about a new machine. Words can be kinds of machines, and stay inputs.
     """
@@ -71,7 +76,7 @@ def propose_trend_windows(proposal: ReaderProposal, tables: Sequence[CsvFile]) -
     proposal = propose_series(proposal, tables)
     column = proposal.settings.get("series", [None])[0]
     series = _split_into_series(probes, column)
-    values = [one[target] for one in series]
+    values = [machine[target] for machine in series]
     if not (counts_down(values) or (column and is_smooth(values, 0.8))):
         column = None if column else _find_countdown_series(probes, target)
         if column is None:
@@ -81,7 +86,9 @@ def propose_trend_windows(proposal: ReaderProposal, tables: Sequence[CsvFile]) -
     # Counting on from one machine to the next makes no age. Nor does the counter of a single
     # machine, which gives its remaining life away.
     ages = [name for name in counters if name != column and _starts_alike(series, name)]
-    window = int(np.clip(np.median([len(one[target]) for one in series]) / 3, 2, TREND_WINDOW))
+    window = int(
+        np.clip(np.median([len(machine[target]) for machine in series]) / 3, 2, TREND_WINDOW)
+    )
     note = f"A row's `{target}` is predicted from the {window} rows of its series that end there."
     return replace(
         _restore_inputs(proposal, ages),
@@ -113,8 +120,12 @@ def _restore_inputs(proposal: ReaderProposal, names: Sequence[str]) -> ReaderPro
 
 def _starts_alike(series: Sequence[ColumnValues], name: str) -> bool:
     """Return whether a counter begins at 0 or at its first step in most of several series."""
-    starts = [0 <= one[name][0] <= one[name][1] / 2 for one in series if len(one[name]) > 1]
-    firsts = {one[name][0] for one in series}
+    starts = [
+        0 <= machine[name][0] <= machine[name][1] / 2
+        for machine in series
+        if len(machine[name]) > 1
+    ]
+    firsts = {machine[name][0] for machine in series}
     return bool(2 * sum(starts) > len(series) > len(firsts))
 
 
@@ -128,19 +139,19 @@ def _split_into_series(probes: Sequence[ColumnValues], column: str | None) -> li
     if column is None:
         return [*probes]
     return [
-        {name: values[rows] for name, values in one.items()}
-        for one in probes
-        for rows in _group_rows(one[column])
+        {name: values[rows] for name, values in probe.items()}
+        for probe in probes
+        for rows in _group_rows(probe[column])
     ]
 
 
 def _find_countdown_series(probes: Sequence[ColumnValues], target: str) -> str | None:
     """Return the first column, of any name, for each of whose values the target counts down."""
-    row_count = sum(len(one[target]) for one in probes)
+    row_count = sum(len(probe[target]) for probe in probes)
     for name in probes[0] if probes else ():
-        count = sum(len(np.unique(one[name])) for one in probes)
+        count = sum(len(np.unique(probe[name])) for probe in probes)
         if count * MIN_ROWS_PER_SERIES <= row_count and counts_down(
-            [one[target][rows] for one in probes for rows in _group_rows(one[name])]
+            [probe[target][rows] for probe in probes for rows in _group_rows(probe[name])]
         ):
             return name
     return None

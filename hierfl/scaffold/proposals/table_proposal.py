@@ -112,7 +112,9 @@ def has_table_text(file: Path, allows_words: bool) -> bool:
     widths = [[len(row) for row in rows if 2 * sum(map(is_data_cell, row)) >= len(row)]]
     for separator in ",;\t|" if allows_words else "":
         widths.append([line.count(separator) for line in text.splitlines() if separator in line])
-    return any(2 * max(Counter(one).values(), default=0) > len(rows) for one in widths)
+    return any(
+        2 * max(Counter(row_widths).values(), default=0) > len(rows) for row_widths in widths
+    )
 
 
 def select_table_files(files: Sequence[Path]) -> list[Path]:
@@ -205,7 +207,7 @@ def _propose_table_forecast(
 
 
 def _exclude_label_copies(proposal: ReaderProposal, tables: Sequence[CsvFile]) -> ReaderProposal:
-    """Leave out features that repeat the label and have its name in theirs; ask about others."""
+    """Leave out features that repeat the label and are named after it; ask about other repeats."""
     columns = proposal.columns
     assert columns is not None
     if proposal.target is None:
