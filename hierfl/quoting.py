@@ -3,7 +3,7 @@
 Names of columns, classes, files and metrics come from users and their data. Pasted into a file or a
 command as they are, they could end a comment, start a formula or run a program.
 
-Where a library has the function, it is used directly: `yaml_dialect.Dumper` for values in YAML,
+Where a library has the function, it is used directly: `TopologyDumper` for values in YAML,
 `tomli_w`, `html.escape`, `prometheus_client`, and `shlex.quote` in scripts for sh. The units of
 systemd only get values whose characters the schemas restrict.
 """
