@@ -1,4 +1,9 @@
-"""Finds the files and folders that the node config of a Flower app names, for its containers."""
+"""Finds the files and folders that the node config of a Flower app names, for its containers.
+
+A container sees no files of the host, but an app's node config may name the node's data by a path.
+So each value that is an existing path is mounted read-only, at the place to which the same value
+leads inside the container.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +44,8 @@ class AppDataMounts:
         certs: the folder of the user's certificates, which no node may see as a whole.
 
     Attributes:
-        by_node: node -> path in its container -> path on the host. The app finds each one under the
-            unchanged value.
+        by_node: node -> path in its container -> path on the host. The app finds each mounted path
+            under the unchanged value of its node config.
 
     Raises:
         ConfigError: if `app.node_config` is wrong.
@@ -69,7 +74,10 @@ class AppDataMounts:
 
 
 def _can_mount(source: Path, target: PurePosixPath, certs: Path | None) -> bool:
-    """Return whether a path is data of the host, which hides nothing and reveals no keys."""
+    """Return whether a host path exists, and can be mounted without harm.
+
+    The mount must not hide one of the container's own folders, nor reveal the folder of keys.
+    """
     return (
         (os.path.isfile(source) or os.path.isdir(source))
         and not any(map(target.is_relative_to, _SYSTEM_FOLDERS))

@@ -43,7 +43,10 @@ def distribute_certificates(config: Config, authority: Path, containers: Path) -
 
 
 def _copy_for_node(source: Path, target: Path) -> None:
-    """Copy a file for the nodes' user alone; a starting node never sees it unreadable."""
+    """Copy a file so that only the nodes' user can read the copy.
+
+    The copy gets its name last, so a starting node never finds a file of another owner.
+    """
     draft = target.with_name(f".{target.name}.{os.getpid()}")
     replace_file(draft, source.read_bytes(), mode=0o600)
     shutil.chown(draft, NODE_USER_ID, NODE_USER_ID)

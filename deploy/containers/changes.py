@@ -1,4 +1,10 @@
-"""Finds out whether a topology still fits its compose file and volumes, and says what to type."""
+"""Finds out whether a topology still fits its compose file and volumes, and says what to type.
+
+A compose file is written once, but the user may edit the topology afterwards, and restarting the
+containers does not help then. So the compose file carries hashes of the settings that it depends
+on. At each start, a container compares the topology with these hashes and with the stored run, and
+reports a difference with the commands that replace the containers.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +64,9 @@ class OutdatedProjectError(ConfigError):
 
 
 def check_project_unchanged(topology: Path, overrides: Sequence[str]) -> None:
-    """Check a topology against the compose file and the stored run, if this container is to.
+    """Check a topology against the compose file and the stored run.
+
+    Nothing is checked if the compose file has given this container no hashes.
 
     Args:
         topology: the topology file in the container.
@@ -66,7 +74,7 @@ def check_project_unchanged(topology: Path, overrides: Sequence[str]) -> None:
 
     Raises:
         OutdatedProjectError: if the topology does not fit.
-        ConfigError: if it is wrong.
+        ConfigError: if the topology is wrong.
     """
     origin = ComposeOrigin.from_environment()
     if origin.hashes is None:
@@ -91,7 +99,9 @@ def check_project_unchanged(topology: Path, overrides: Sequence[str]) -> None:
 
 
 def check_containers_exist(config: Config, containers: Sequence[str]) -> None:
-    """Compare a topology with the containers' names, which is all that a file of 0.8.0 tells.
+    """Check that a topology's nodes match the names of the containers.
+
+    The names are all that a compose file of hierfl 0.8.0 tells about its topology.
 
     Raises:
         OutdatedProjectError: if the run cannot begin with these containers.
@@ -112,8 +122,9 @@ def format_restart_commands(run: Path | None, needs_new_file: bool = False) -> s
     """Return the commands that replace the containers, as indented lines.
 
     Args:
-        run: a run folder, which they copy before they delete the volumes; None: the volumes stay.
-        needs_new_file: whether they write the compose file again.
+        run: a run folder, which the commands copy before they delete the volumes; None: the volumes
+            stay.
+        needs_new_file: whether the commands write the compose file again.
     """
     origin = ComposeOrigin.from_environment()
     file = format_file_name(origin.project)

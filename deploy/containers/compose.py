@@ -94,7 +94,7 @@ def render_compose_file(
             must exist.
         internet: whether the cloud and the devices can reach the internet.
         cpus: limits of the containers' CPU time; see `build_service_limits`.
-        memory: limits of their memory.
+        memory: limits of the containers' memory.
         project_name: the name of the Compose project, with which the names of its containers,
             networks and volumes begin; "": the topology and the folder name them.
         subnet: the addresses of the nodes' networks, such as 10.200.0.0/16; see `build_networks`.
@@ -194,7 +194,7 @@ def _check_project_name(name: str) -> None:
 
 
 def _format_program(topology: Path, build: Path | None, image: str) -> str:
-    """Return how the user starts hierfl: in its image, if the host may have no Python."""
+    """Return the command that starts hierfl: `docker run` if the host may have no Python."""
     if build is None and not is_in_container():
         return "hierfl"
     paths = (Path(os.path.relpath(path)) for path in (topology, build or Path()))
@@ -305,7 +305,10 @@ def _iter_app_remarks(project: ComposeProject, cloud: str, internet: bool) -> It
 
 
 def _iter_missing_certificates(project: ComposeProject) -> Iterator[str]:
-    """Yield a line if the user's certificates are not there yet; `up` would make folders."""
+    """Yield a line if the user's certificates do not exist yet.
+
+    `docker compose up` would create empty folders in place of the missing files.
+    """
     certs = project.own_certs
     if certs is not None and not os.path.exists(certs / "ca.crt"):
         command = ["certs", format_path_argument(project.topology), "--out", str(certs)]

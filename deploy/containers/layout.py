@@ -7,7 +7,7 @@ CODE_PATH = "/code"
 DATA_PATH = "/data"
 
 STATE_PATH = "/state"
-"""A node's checkpoints and results. In the setup container: those of the cloud, read-only."""
+"""A node's checkpoints and results. The setup container has the cloud's folder, read-only."""
 
 LINK_PORT = 9400
 """The port at which each parent listens for its children."""
@@ -16,14 +16,14 @@ LATER_PROFILE = "later"
 """The Compose profile of the nodes that `least` leaves out; `up` starts them only by name."""
 
 SETTINGS_PATH = "/settings"
-"""The folder of a container's own topology. In the setup container: one for each container."""
+"""The folder of a container's own topology; in the setup, with a subfolder for each container."""
 SETTINGS_FILE_NAME = "topology.yaml"
 
 WORK_PATH = "/work"
 """The working folder of a Flower app: a volume of each node."""
 
 CERTS_PATH = "/certs"
-"""A node's certificates. In the setup container: a folder of these for each container."""
+"""The folder of a node's certificates; in the setup, with a subfolder for each container."""
 
 AUTHORITY_VOLUME = "hierfl-ca"
 AUTHORITY_PATH = "/ca"
@@ -40,4 +40,4 @@ INITIAL_MODEL_PATH = "/start_from.safetensors"
 """Where the weights file of `start_from` is mounted in the cloud's container."""
 
 INITIAL_DESCRIPTION_PATH = "/start_from.json"
-"""Where the columns, classes and scaling of these weights are mounted."""
+"""Where the columns, classes and scaling of the `start_from` model are mounted."""

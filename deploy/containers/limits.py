@@ -15,7 +15,7 @@ MIN_CPUS = 0.01
 """The lowest quota that Linux takes: 1 ms in Docker's period of 100 ms."""
 
 MIN_MEMORY_MIB = 64
-"""With less, a container may be killed before it can say why."""
+"""The lowest memory limit; with less memory, a container may be killed before it can say why."""
 
 
 def build_service_limits(
@@ -26,10 +26,10 @@ def build_service_limits(
     Args:
         project: the containers.
         cpus: `CORES` for each container of devices, or `NAME=CORES`, which takes precedence.
-        memory: `SIZE` or `NAME=SIZE`, likewise.
+        memory: `SIZE` for each container of devices, or `NAME=SIZE`, which takes precedence.
 
     Raises:
-        ConfigError: if a value is wrong, or a name is not that of a container.
+        ConfigError: if a value is wrong, or no container has a given name.
     """
     limits: dict[str, dict[str, Any]] = {
         name: {"shm_size": SHARED_MEMORY_SIZE} for name in project.roles

@@ -27,7 +27,11 @@ DEFAULT_RANGE = IPv4Network("10.128.0.0/9")
 """Private addresses outside Docker's default pools."""
 
 SPARE_ADDRESSES = 8
-"""Of each subnet: its first and last address, the host's, and some for `docker compose run`."""
+"""The addresses in each subnet that no node gets.
+
+These are the subnet's first and last address, the host's address, and some addresses for `docker
+compose run`.
+"""
 
 _PLAIN_HOST_PATTERN = re.compile(r"(?!localhost$|ip6-)[a-z][a-z0-9_-]*")
 """Names that are always asked of the engine's DNS, and that it cannot take for another node's.
@@ -61,7 +65,7 @@ def make_host_name(parent: str) -> str:
 
 
 def add_host_aliases(services: Mapping[str, dict[str, Any]], parents: Collection[str]) -> None:
-    """Give each parent's service its host name in its own network, unless that is its name."""
+    """Give each parent's service its host name in its own network, unless the names are equal."""
     for name, service in services.items():
         if name in parents and (host := make_host_name(name)) != name:
             service["networks"] = {network: {} for network in service["networks"]}
@@ -74,7 +78,7 @@ def build_networks(
     container_prefix: str,
     subnet: str | None = None,
 ) -> dict[str, dict[str, Any]]:
-    """Return the networks that the services use; those of the parents have no way out.
+    """Return the networks that the services use; the parents' networks have no way out.
 
     Args:
         services: all services, by name.
@@ -127,7 +131,10 @@ def iter_subnet_remarks(networks: Mapping[str, Mapping[str, Any]]) -> Iterator[s
 
 
 def iter_mdns_remarks(config: Config) -> Iterator[str]:
-    """Yield a line if the topology has names such as nas.local; it names keys, and no secrets."""
+    """Yield a line if the topology has host names such as nas.local.
+
+    The line names only the keys, because their values may be secrets.
+    """
     values = config.model_dump(mode="json")
     keys = [key for key in _KEYS_WITH_HOSTS if has_mdns_name(str(get_dotted_value(values, key)))]
     if keys:

@@ -43,7 +43,7 @@ MAX_RESTARTS = 10
 def build_node_service(
     project: ComposeProject, name: str, limits: dict[str, Any]
 ) -> dict[str, Any]:
-    """Return the keys of a container's service that depend on its nodes, with those of `limits`.
+    """Return the keys of a container's service that depend on its nodes, and the keys in `limits`.
 
     Raises:
         ConfigError: if a path cannot be mounted.

@@ -1,4 +1,4 @@
-"""Gives a container a topology of its own, if the user's has settings that are for other nodes."""
+"""Gives a container its own topology file, without the settings that are for other nodes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hierfl.process.replace_file import replace_file
 
 
 def select_container_settings(config: Config, container: str) -> Config:
-    """Return the topology of a container below the cloud, without what only others use."""
+    """Return the topology of a container below the cloud, without other nodes' settings."""
     return drop_foreign_settings(drop_cloud_secrets(config), list_process_nodes(config, container))
 
 

@@ -38,16 +38,18 @@ _INDEX_REMEDY = "Without a package index, use an image that has them: `hierfl do
 
 
 def install_packages(folder: Path, required: Sequence[str], optional: Sequence[str] = ()) -> None:
-    """Install requirements into a folder, unless it has the same ones already.
+    """Install requirements into a folder, unless the folder has these requirements already.
 
     The requirements are resolved together with hierfl's own, and the image's versions are
-    preferred. The folder gets only the packages that differ; for the nodes, they hide the image's.
-    If that fails, the requirements of packages that the image has are dropped, with a warning.
+    preferred. The folder gets only the packages that differ; for the nodes, these packages hide the
+    image's versions. If the installation fails, the requirements of packages that the image has are
+    dropped, with a warning.
 
     Args:
         folder: the volume.
-        required: requirements for pip; `hierfl[EXTRA]` stands for those of the extra.
-        optional: the same; if they cannot be installed, this is only a warning.
+        required: requirements for pip; `hierfl[EXTRA]` stands for the extra's requirements.
+        optional: further requirements for pip; if these cannot be installed, there is only a
+            warning.
 
     Raises:
         ConfigError: if a requirement is not valid.
@@ -79,7 +81,7 @@ def _install_fewer_packages(
     in_image: dict[str, str],
     error: ResolutionError,
 ) -> None:
-    """Install what the nodes cannot start without, after `error` for all requirements."""
+    """Install only what the nodes cannot start without, after the full installation has failed."""
     remedy = CONFLICT_REMEDY if isinstance(error, RequirementConflict) else _INDEX_REMEDY
     missing = [
         requirement for requirement in needed if canonicalize_name(requirement.name) not in in_image
@@ -104,7 +106,7 @@ def _install_fewer_packages(
 
 
 def _expand_extras(texts: Sequence[str]) -> list[Requirement]:
-    """Parse requirements, and replace `hierfl[EXTRA]` by those of the extra."""
+    """Parse requirements, and replace `hierfl[EXTRA]` by the extra's requirements."""
     requirements = []
     for requirement in parse_requirements(texts):
         # In an index, the name hierfl may be another project's.
@@ -131,7 +133,7 @@ def _replace_packages(
     """Replace the packages in a folder by those that the image lacks for these requirements.
 
     Raises:
-        ResolutionError: if they cannot be resolved or installed.
+        ResolutionError: if the requirements cannot be resolved or installed.
     """
     for entry in folder.iterdir():
         if entry.is_symlink():

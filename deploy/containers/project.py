@@ -80,7 +80,7 @@ class ComposeProject:
 
     @cached_property
     def roles(self) -> dict[str, Role]:
-        """The role of each container by its name, also of those that users start later."""
+        """The role of each container by its name, including containers that users start later."""
         later = self.left_out[:MAX_LATER_CONTAINERS]
         later_roles = {name: self.config.tree.roles[name] for name in later}
         return list_container_roles(self.config) | later_roles
@@ -114,7 +114,7 @@ class ComposeProject:
 
     @cached_property
     def with_own_settings(self) -> list[str]:
-        """The containers that must not see the whole topology, and get theirs from the setup."""
+        """The containers that must not see the whole topology; the setup writes a file for each."""
         whole = self.config.model_dump()
         return [
             name

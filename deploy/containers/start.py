@@ -60,7 +60,8 @@ def read_mounted_keys(certs: Path) -> dict[str, bytes]:
     """Return the content of the certificates and keys in a folder, by file name.
 
     Raises:
-        ConfigError: if one is a folder, which Docker creates for a mounted path that is missing.
+        ConfigError: if a certificate or key is a folder, which Docker creates for a mounted path
+            that is missing.
     """
     files = [*certs.glob("*.crt"), *certs.glob("*.key")]
     if folders := sorted(file.name for file in files if file.is_dir()):

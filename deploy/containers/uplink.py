@@ -1,7 +1,8 @@
 """Applies the topology's `links` inside a container, to the link between its node and the parent.
 
-Both directions are shaped in the child's container, so only that one needs NET_ADMIN. `tc` shapes
-only what an interface sends; what arrives is therefore redirected through an `ifb` interface.
+Both directions are shaped in the child's container, so only that container needs NET_ADMIN. `tc`
+shapes only what an interface sends; what arrives is therefore redirected through an `ifb`
+interface.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ UPLINK_VARIABLE = "HIERFL_UPLINK"
 `ALL_INTERFACES`. Without it nothing is changed, which protects the interfaces of a real machine."""
 
 ALL_INTERFACES = "*"
-"""For a device: all its networks lead to edges."""
+"""The value of `UPLINK_VARIABLE` for a device, all of whose networks lead to edges."""
 
 INGRESS_INTERFACE = "hierfl-in"
 LOOKUP_INTERVAL_S = 0.5

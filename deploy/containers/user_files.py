@@ -1,7 +1,8 @@
-"""Turns the lists of `project_files` into the paths that containers mount.
+"""Decides which of the user's code and data files each container mounts.
 
 A mounted folder also shows what is put there later. So code is mounted file by file, and a folder
-of data as a whole only if it has no place for the project, its keys or other nodes' data.
+of data as a whole only if neither the project, nor its keys, nor other nodes' data belong into that
+folder. The lists of files come from `project_files`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ MAX_SINGLE_FILES = 100
 """A folder among the code with more files, all listed and none a module, is one mount."""
 
 _COMPOSE_FILE_PATTERNS = ("compose.*ml", "docker-compose.*ml")
-"""Where the compose file may be. It is still empty, and will have the secrets of `--set`."""
+"""The possible names of the compose file, which no container may mount.
+
+While `hierfl compose` runs, that file is still empty, but it will have the secrets of `--set`.
+"""
 
 
 class MountedUserFiles:
@@ -33,7 +37,7 @@ class MountedUserFiles:
 
     Args:
         config: the topology as the user wrote it.
-        topology: its file.
+        topology: the topology file.
 
     Attributes:
         code: the project's files.

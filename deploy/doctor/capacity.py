@@ -16,7 +16,7 @@ RESERVE_BYTES = 200_000_000
 
 
 def check_capacity(processes: Mapping[str, Role], total: int) -> DoctorFinding:
-    """Compare the least that some nodes need with all of a machine's memory.
+    """Compare the minimum memory that some nodes need with a machine's total memory.
 
     The available memory would count twice those nodes that are running already.
 

@@ -231,7 +231,7 @@ class AdmissionVerdict:
     """A parent's answer to a probe: whether it would admit the node, and its clock offset.
 
     Attributes:
-        code: the code of the goodbye that the hello would get; UNSPECIFIED if it is valid.
+        code: the code of the goodbye that the hello would get; UNSPECIFIED if the hello is valid.
         reason: the reason of this goodbye.
         clock_offset: seconds by which the parent's clock is ahead of this machine's.
         clock_error: the maximum error of `clock_offset`: half of the round-trip time, in seconds.

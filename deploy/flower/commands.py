@@ -38,8 +38,9 @@ class SuperLinkSpec:
         """Return the command that starts the SuperLink.
 
         Args:
-            logs: the folder of its log.
-            state: the folder of its database, so that nodes are still known after a restart.
+            logs: the folder of the SuperLink's log.
+            state: the folder of the SuperLink's database, so that nodes are still known after a
+                restart.
         """
         arguments = ["--disable-runtime-dependency-installation"]
         if self.certs is None:
@@ -75,9 +76,9 @@ class SuperNodeSpec:
     Attributes:
         role: "edge" (also for regions) or "device".
         name: the node's name; for an edge, also the name of the connection to its own SuperLink.
-        superlink: address of its parent's SuperLink.
-        certs: the folder of its certificates; None: plain text.
-        config: the other keys of its node config.
+        superlink: the address of the parent's SuperLink.
+        certs: the folder of the node's certificates; None: plain text.
+        config: the other keys of the SuperNode's node config.
         port: the local port through which the SuperNode's app processes reach it; 0: any free port.
         data: the folder of a device's data; None: the default folder.
     """

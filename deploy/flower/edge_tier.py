@@ -8,10 +8,10 @@
 
 The nodes of the SuperLink that `flwr run` uses are edges. At the first message, an edge's ClientApp
 submits the app to the edge's own SuperLink. That run has the app's own ClientApp, and the ServerApp
-`server` of this module, which runs until the end of the cloud's run. It holds the edge's strategy
-and answers the cloud's messages on behalf of the devices. Flower starts a new process at the edge
-for each of these messages, which forwards it to the ServerApp. A node without its own SuperLink is
-a device.
+`server` of this module, which runs until the end of the cloud's run. That ServerApp holds the
+edge's strategy and answers the cloud's messages on behalf of the devices. Flower starts a new
+process at the edge for each of these messages, and that process forwards the message to the
+ServerApp. A node without its own SuperLink is a device.
 """
 
 from __future__ import annotations
@@ -202,7 +202,7 @@ def _wait_for_edge_run(socket: Path, superlink: str, run: int) -> None:
     """Wait until an edge's own run accepts messages.
 
     Raises:
-        RunFailed: if it has ended, or does not answer in time.
+        RunFailed: if the run has ended, or does not answer in time.
     """
     fetch_status = make_run_status_reader(superlink, run)
     deadline = time.monotonic() + START_TIMEOUT_S

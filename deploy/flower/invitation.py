@@ -88,8 +88,8 @@ class FlowerNode:
     """A node, as described by the node config of its SuperNode.
 
     Attributes:
-        name: its name in the federation.
-        certs: the folder of its certificates; None: plain text.
+        name: the node's name in the federation.
+        certs: the folder of the node's certificates; None: plain text.
         config: the whole node config.
     """
 
@@ -135,7 +135,7 @@ class FlowerNode:
         """Load the node's TLS certificate and key; return None if links are plain text.
 
         Raises:
-            ConfigError: if its certificate is not valid.
+            ConfigError: if the node's certificate is not valid.
         """
         return None if self.certs is None else NodeIdentity.from_folder(self.certs, self.name)
 

@@ -55,7 +55,8 @@ T = TypeVar("T")
 class NodeDispatcher:
     """A context manager that invites the nodes of a SuperLink, and again whenever they fail.
 
-    A background thread does so from `hold_rendezvous` or `start_inviting` until the context ends.
+    A background thread sends the invitations, from `hold_rendezvous` or `start_inviting` until the
+    context ends.
 
     Args:
         grid: Flower's grid.

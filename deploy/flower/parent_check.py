@@ -28,7 +28,7 @@ HANDSHAKE_TIMEOUT_S = 3.0
 RETRY_INTERVAL_S = 0.5
 
 JOINED_LOG_TEXT = b"SuperNode ID: "
-"""What a SuperNode logs once it is admitted. Flower shows this in no other way on that machine."""
+"""What a SuperNode logs once it is admitted. Flower gives no other sign on that machine."""
 
 ADMISSION_WARNING_S = 20.0
 """Seconds after which the user is told that a SuperNode has not been admitted."""

@@ -18,7 +18,7 @@ from hierfl.process.program import run_python_arguments
 
 
 class SameModuleLoader(Loader):
-    """Gives a module that has been imported before."""
+    """A loader that returns a module which has been imported before, without running it again."""
 
     def __init__(self, module: ModuleType) -> None:
         self._module = module

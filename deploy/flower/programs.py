@@ -23,12 +23,11 @@ def get_wrapper_folder(home: Path) -> Path:
 def write_program_wrappers(home: Path) -> Path:
     """Write shell scripts that start Flower's programs from the fork server; return the folder.
 
-    Flower starts a process for each message to an app. The process imports Flower and usually
+    Flower starts a process for each message to an app. That process imports Flower and usually
     PyTorch, which takes seconds of CPU time and some hundred megabytes. The scripts have the names
-    of
-    Flower's programs, come first in PATH, and ask the fork server, which has these imports loaded,
-    to
-    run the real program. If no fork server is running, they execute the real program directly.
+    of Flower's programs, come first in PATH, and ask the fork server, which has these imports
+    loaded, to run the real program. If no fork server is running, they execute the real program
+    directly.
     """
     folder = get_wrapper_folder(home)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)

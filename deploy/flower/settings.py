@@ -40,7 +40,7 @@ class DiscoverySettings:
         certs: the folder of this node's certificates; "": plain text.
         upstream: the address of the cloud's link or, with `link = "flower"`, the id of the cloud's
             run. This key and those below are set by the app itself.
-        token: the secret of that link.
+        token: the secret that admits the edge to its parent's link.
         node: the edge's name.
         parent: the name of the edge's parent.
         rounds: see `Edge.rounds` in the topology.

@@ -33,7 +33,7 @@ def submit_edge_run(node: FlowerNode, invitation: JoinInvitation, link: str) -> 
 
     Args:
         node: the edge or region; docs/flower-engine.md lists the keys of its node config.
-        invitation: its parent's invitation.
+        invitation: the invitation from the edge's parent.
         link: "stream", or "flower" to return as soon as the submitted run has started.
 
     Raises:
@@ -81,7 +81,7 @@ def get_own_superlink(node: FlowerNode) -> str:
     """Return the name of the connection to an edge's own SuperLink.
 
     Raises:
-        ConfigError: if the edge's node config does not name it.
+        ConfigError: if the edge's node config does not name the connection.
     """
     superlink = node.config.get("superlink")
     if not superlink:

@@ -21,11 +21,11 @@ def build_subtree(
 
     Args:
         discovery: the node's settings.
-        address: the address of its link.
-        children: the subtrees of its children by name; None for a device.
+        address: the address of the node's link.
+        children: the subtrees of the node's children by name; None for a device.
 
     Raises:
-        RunFailed: if it has both devices and edges.
+        RunFailed: if the node has both devices and edges.
     """
     node = {"name": discovery.node, "address": address}
     edges = [below for below in children.values() if below is not None]
@@ -43,7 +43,7 @@ def collect_edge_subtrees(children: Mapping[str, Subtree | None]) -> list[Subtre
     """Return the topology's `edges` from the subtrees of the cloud's children.
 
     Raises:
-        RunFailed: if one of them is a device.
+        RunFailed: if a child of the cloud is a device.
     """
     if devices := [name for name, below in children.items() if below is None]:
         raise RunFailed(
@@ -58,7 +58,7 @@ def build_edge_keys(discovery: DiscoverySettings, edges: list[Subtree]) -> Subtr
     """Return the topology key `edges` of the cloud or a region, with the edges that may join later.
 
     If there are such edges, the key `least` (how many edges are required) is the number of present
-    ones. An edge that joins later gets as many free device names as the largest present edge has
+    edges. An edge that joins later gets as many free device names as the largest present edge has
     devices.
     """
     present = {edge["name"] for edge in edges}

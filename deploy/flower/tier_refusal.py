@@ -1,9 +1,9 @@
 """Makes the cloud's run fail, with the reason, when the edge tier refuses an app.
 
 An error reply is not enough: Flower's strategies go on without the node and complete the run with
-an untrained model, and those of the older interface do not even log the reason. hierfl has no code
-in the cloud's ServerApp, and `flwr stop` takes no reason and may need an account. So the edge
-replies with arrays that cannot be read, and whose exception quotes the reason.
+an untrained model, and the strategies of the older interface do not even log the reason. hierfl has
+no code in the cloud's ServerApp, and `flwr stop` takes no reason and may need an account. So the
+edge replies with arrays that cannot be read, and whose exception quotes the reason.
 """
 
 from __future__ import annotations

@@ -89,11 +89,11 @@ class EdgeRunSettings:
     Attributes:
         node: the edge's name.
         token: a secret in the path of the run's socket.
-        upstream: the id of its parent's run.
-        parent: its parent's name.
+        upstream: the id of the parent's run.
+        parent: the name of the edge's parent.
         children: the number of devices, or of a region's edges, to wait for.
         rounds: rounds of the strategy per message of the parent.
-        is_region: whether its children are edges.
+        is_region: whether the node's children are edges.
     """
 
     node: str

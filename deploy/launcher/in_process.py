@@ -182,7 +182,7 @@ def count_worker_cores(config: Config, data_by_node: Mapping[str, NodeData]) -> 
 
     - The rounds call the user's code, such as a task, an algorithm or a Dataset. What such code
       buffers for a file or keeps for the program's end would stay in the forked process.
-    - Devices have models of their own, which would stay there too.
+    - Devices have models of their own, which would stay in the forked process.
     - Devices move between edges.
     - The machine has a GPU, for which PyTorch has threads that a forked process lacks.
     - The system is not Linux.

@@ -180,7 +180,11 @@ def _assign_parents(
     machines: Sequence[SlurmMachine],
     machine_by_device_process: Mapping[str, SlurmMachine],
 ) -> dict[str, SlurmMachine]:
-    """Return the machine of each edge and region: the requested one, or that of most children."""
+    """Return the machine of each edge and region.
+
+    This is the machine that the topology requests, or else the machine with most of the parent's
+    children.
+    """
     machine_by_node = _map_nodes_to_machines(config, machine_by_device_process)
     machine_by_parent = {}
     # Bottom-up, because the machine of a region depends on the machines of its edges.
@@ -258,7 +262,7 @@ def place_on_job_machines(
     """Yield the placement of a run's nodes in a Slurm job, with ports and temporary certificates.
 
     Args:
-        config: the federation, as it is in `out`.
+        config: the federation's configuration, as it is stored in `out`.
         out: the run folder.
         machines: the machines of the job.
 
@@ -346,7 +350,7 @@ def _build_launch_prefixes(
 def _build_share_environments(
     config: Config, machine_by_process: Mapping[str, SlurmMachine]
 ) -> dict[str, dict[str, str]]:
-    """Tell the cloud and each device process how many of the latter run on its machine."""
+    """Tell the cloud and each device process how many device processes share its machine."""
     machine_names = {name: machine_by_process[name].name for name in _list_device_processes(config)}
     counts = Counter(machine_names.values())
     machine_names[CLOUD] = slurm.get_machine_name()
@@ -356,9 +360,9 @@ def _build_share_environments(
 def assign_gpus(config: Config, processes: Iterable[str]) -> dict[str, int]:
     """Number the device processes of one machine, so that they take its GPUs in turn.
 
-    Processes with `device: auto` or `cuda` come first, so that those on the CPU do not skip a GPU.
-    The latter get one too, since users' code may choose a GPU itself. Parents, and processes that
-    name their GPU (`cuda:1`), are left out.
+    Processes with `device: auto` or `cuda` come first, so that processes on the CPU do not make
+    them skip a GPU. Processes on the CPU get a GPU too, since users' code may choose a GPU itself.
+    Parents, and processes that name their GPU (`cuda:1`), are left out.
     """
     nodes_by_process = {
         name: list_process_nodes(config, name)

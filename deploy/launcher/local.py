@@ -38,7 +38,7 @@ DEVICE_PROCESS_BYTES = 60 << 20
 """Bytes of a forked device process with a small model; a device in a shared process takes 2 MB."""
 
 UNFORKED_DEVICE_PROCESS_BYTES = 283 << 20
-"""The same on systems without the fork server, where each process imports PyTorch itself."""
+"""Bytes of a device process without the fork server, where each process imports PyTorch itself."""
 
 CommandBuilder = Callable[[str, str, Sequence[str]], Sequence[str]]
 
@@ -58,7 +58,7 @@ def run_local(
 ) -> None:
     """Run every node of `config` as a process until the cloud has finished.
 
-    They run on this machine, or within a batch job on all of its machines. The nodes read
+    The nodes run on this machine, or within a batch job on all of its machines. The nodes read
     `out/config.yaml`, which must exist, and log to `out/logs/NAME.log`. The cloud inherits this
     process's standard output. Devices share processes if a process for each would not fit into
     memory. All nodes are stopped when the run ends, also if it ends with an exception or this
@@ -142,7 +142,7 @@ def _read_model_time(out: Path) -> int:
 
 
 def _can_continue_without(config: Config, processes: Collection[str]) -> bool:
-    """Return whether a run has enough nodes without those of some processes."""
+    """Return whether a run has enough nodes without the nodes of the given processes."""
     nodes = {node for process in processes for node in list_process_nodes(config, process)}
     return can_run_without(config, nodes)
 

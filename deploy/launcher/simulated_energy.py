@@ -20,7 +20,11 @@ def ignore_busy_period(start: float, seconds: float) -> None:
 
 
 class _EnergyAccount:
-    """Adds up energy over time. A late node's work is known before the cloud's clock reaches it."""
+    """Adds up the energy of busy periods, up to a given simulated time.
+
+    A late node's periods are known before the cloud's clock reaches them, so a period counts only
+    as far as it has passed.
+    """
 
     def __init__(self) -> None:
         self._finished_joules = 0.0
@@ -31,7 +35,7 @@ class _EnergyAccount:
             self._open_periods.append((watts, start, seconds))
 
     def sum_joules_until(self, now: float) -> float:
-        """Return the energy used until a time, which is not before that of an earlier call."""
+        """Return the joules used until `now`, which must not decrease from call to call."""
         periods = self._open_periods
         self._open_periods = []
         open_joules = 0.0

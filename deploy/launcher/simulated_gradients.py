@@ -1,4 +1,4 @@
-"""The simulated time of a device's gradients, and of its waits for the others of its host."""
+"""The simulated time of a device's gradients, and of its waits for its host's other devices."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ class GradientTimer:
     """Times a device's gradients by `speeds`.
 
     The devices of a host compute one after the other and send their votes together. So for each of
-    its gradients, a device waits for one of every other device that takes part in the round.
+    its gradients, a device waits for one gradient of every other device that takes part in the
+    round.
 
     Args:
         device: the device.
-        host: the timers of the devices of its host, with this one; complete before the first round.
+        host: the timers of all devices of the device's host, including this timer; the sequence
+            must be complete before the first round.
         record_busy: receives the periods in which the device itself computes.
     """
 

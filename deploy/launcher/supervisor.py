@@ -30,7 +30,7 @@ User code may still be writing files at the end of its program.
 """
 
 ORPHAN_GRACE_S = 10.0
-"""`EXIT_GRACE_S` at the end of a run that has gone on without an edge."""
+"""Seconds that nodes get to exit at the end of a run that has gone on without an edge."""
 
 RESTART_BACKOFF_RANGE_S = (0.2, 10.0)
 """Seconds before a node is restarted: the first and the longest delay of the back-off."""
@@ -72,12 +72,13 @@ class ProcessSupervisor:
         processes: starts and stops the nodes.
         restart: whether a node that dies is restarted; otherwise its death ends the run.
         endless: whether the processes are services, for which exit code 0 also counts as dying.
-        check: called before a node is restarted or reported as failed; an exception from it ends
-            the run instead.
+        check: called before a node is restarted or reported as failed; an exception from this
+            function ends the run instead.
         can_go_on: returns whether the run can go on without the named processes; then their death
             only causes a warning.
-        can_survive_kill: the same, but only if the last one was killed or has crashed. An error
-            that a node reports itself still ends the run.
+        can_survive_kill: returns whether the run can go on without the named processes, given that
+            the last process to die was killed or has crashed. An error that a node reports itself
+            still ends the run.
     """
 
     def __init__(

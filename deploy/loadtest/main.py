@@ -34,7 +34,7 @@ def measure_load(load: LoadTestSettings, folder: Path) -> tuple[LoadTestLogs, Lo
 
     Args:
         load: the parameters.
-        folder: an empty folder for all files of its processes.
+        folder: an empty folder for all files of the load test's processes.
 
     Raises:
         HierflError: if a process fails.

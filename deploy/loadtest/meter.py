@@ -17,8 +17,9 @@ from hierfl.link.steps import StepRound
 from hierfl.process.periodic import PeriodicThread
 
 SAMPLE_INTERVAL_S = 0.5
+"""Seconds between two samples of the resource usage."""
 SAMPLES_PER_PSS = 10
-"""Seconds between two samples; every `SAMPLES_PER_PSS`-th sample has the proportional set size."""
+"""Of so many samples, only one has the proportional set size, which is slow to compute."""
 
 TimeMark = tuple[float, float]
 """The monotonic clock, which all processes of a machine share, and the CPU time of this

@@ -1,7 +1,7 @@
 """The processes of a load test: a real cloud, real edges, and devices that send prepared votes.
 
-One process serves thousands of devices on one event loop. They share one copy of the base, which is
-updated once per round. They do not train, and torch is not imported.
+One process serves thousands of devices on one event loop. These devices share one copy of the base,
+which is updated once per round. They do not train, and torch is not imported.
 
     python -m hierfl.deploy.loadtest NAME FOLDER LOAD
 

@@ -26,7 +26,7 @@ class MeterLog:
 
     Attributes:
         name: the name of the process.
-        entries: its entries, the oldest first.
+        entries: the log's entries, the oldest first.
     """
 
     def __init__(self, file: Path) -> None:
@@ -84,9 +84,11 @@ class LoadTestResults:
     """The results of a load test. Times are in seconds, memory in bytes.
 
     Attributes:
-        devices, edges, parameters, steps: the size of the test; steps are those of whole rounds.
+        devices, edges, parameters, steps: the size of the test; `steps` is rounded up to whole
+            rounds.
         there_s: from the first device's first connection attempt until all devices are connected.
-        first_base_s: from then until all devices hold the first base, which is the whole model.
+        first_base_s: from the last connection until all devices hold the first base, which is the
+            whole model.
         run_s: from the start of the first step to the end of the last.
         step_s, step_p95_s: duration of a step at an edge, median and 95th percentile.
         edge_cpu_s: CPU time of an edge per device and step.
@@ -95,14 +97,15 @@ class LoadTestResults:
         child_cpu_s: CPU time of a device's process per device and step.
         edge_memory, child_memory: memory per device in an edge's and a device's process, in the
             last round.
-        edge_peak, child_peak: the same at its peak, while the first bases are sent.
+        edge_peak, child_peak: the peak memory per device in an edge's and a device's process, while
+            the first bases are sent.
         memory: the peak of all processes together.
         votes_per_s: ballots that all edges count per second.
         lost: missing ballots, summed over the worst step of each round.
         faults: the faults during the run, as in a run's summary.json.
         payload: bytes of payload between edges and devices, in both directions.
         hash: the hash of the final model.
-        shares: resource -> the share of it that was used, in descending order.
+        shares: resource -> the used share of that resource, in descending order.
         killed: whether an edge was killed during the run.
     """
 

@@ -1,9 +1,9 @@
 """Finds out, before a replay, whether a run's records can determine all of its steps.
 
 The records say whose ballots counted. A device's momentum and residuals also depend on the ballots
-that it computed but that did not count, and a fault can add or remove those: a restarted device
-returns to its checkpoint and computes missed ballots afterwards, and a request can be lost with its
-connection. This matters only once that device votes again.
+that it computed but that did not count, and a fault can add or remove such ballots: a restarted
+device returns to its checkpoint and computes missed ballots afterwards, and a request can be lost
+with its connection. This matters only once that device votes again.
 """
 
 from __future__ import annotations
@@ -77,7 +77,8 @@ def _iter_edge_gaps(
 def _iter_arrivals_between_rounds(rounds: Mapping[int, RoundRecord]) -> Iterator[str]:
     """Yield a phrase for each device that may have received a round's base as that round ended.
 
-    If it has, it has computed the round's ballots afterwards; the record cannot tell.
+    A device that did receive the base has computed the round's ballots afterwards. The record
+    cannot tell whether that has happened.
     """
     for round_, record in sorted(rounds.items()):
         if record.decisions and round_ + 1 in rounds:

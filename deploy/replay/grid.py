@@ -1,4 +1,9 @@
-"""Grids for replays: children are present, late or absent as the run's record says."""
+"""Grids for replays: children are present, late or absent as the run's record says.
+
+A run's result depends on whose replies arrived in time, and that timing cannot be repeated. So each
+grid here looks up in the run's records which children got a message and whose replies counted, and
+treats the children of the replay in the same way.
+"""
 
 from __future__ import annotations
 
@@ -88,8 +93,9 @@ class ReplayClusterGrid(RecordedGrid):
     Args:
         devices: name to device, in the topology's order.
         rounds: the edge's records by round number.
-        joined: the devices that have joined the run, at any edge. They all take part in a round
-            without a record, such as that of the final model. None: those in `rounds`, or else all.
+        joined: the devices that have joined the run, at any edge. All of these devices take part in
+            a round without a record, such as the round that sends the final model. None: the
+            devices that `rounds` names or, without any rounds, all devices.
 
     Attributes:
         sampled_by_round: `RoundRecord.sampled` of the rounds that have it.
@@ -133,7 +139,7 @@ class _RecordedStepRound(StepRound):
 
     Args:
         round_: the real round, which is wrapped.
-        recorded: the voters and decisions of its steps in the run; None: all ballots count.
+        recorded: the voters and decisions of the round's steps in the run; None: all ballots count.
         names: the names of the devices that have joined the run, by node id. A step would wait
             forever for any other device.
     """
@@ -231,8 +237,8 @@ class ReplayUpperTierGrid(RecordedGrid):
 class ReplayPlacedGrid(RecordedGrid):
     """The grid of the cloud or a region in the replay of a run whose devices could move.
 
-    An edge runs only the rounds in which its report counted: the others have left no trace in the
-    state of any node.
+    An edge runs only the rounds in which its report counted: its other rounds have left no trace in
+    the state of any node.
 
     Args:
         children: name to child, in the topology's order.

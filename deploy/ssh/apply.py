@@ -49,7 +49,7 @@ def apply_desired_state(
 
     Args:
         remote: the shell of the host.
-        desired: its desired state.
+        desired: the host's desired state.
         report: called with a line for each change.
         package: the package for the host's venv; used only if `desired.installs_package`.
 
@@ -131,7 +131,10 @@ def _check_host(desired: DesiredHostState, current: HostFacts, report: LineRepor
 
 
 def _find_other_federation(desired: DesiredHostState, current: HostFacts) -> str:
-    """Return the name of the host's federation if it differs in two of name, CA and nodes."""
+    """Return the name of the federation on the host, if that is another federation; else "".
+
+    Two federations count as different if at least two of these differ: name, CA and nodes.
+    """
     entries = {entry.path: entry for entry in desired.entries}
     try:
         host_topology = yaml.safe_load(current.topology)

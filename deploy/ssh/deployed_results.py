@@ -1,4 +1,9 @@
-"""Selects the runs and models on a deployment's machines that `hierfl deploy fetch` brings."""
+"""Selects the runs and models on a deployment's machines that `hierfl deploy fetch` brings.
+
+The runs are on the hub, which is the cloud's host. The other nodes keep copies of the model too.
+Such a copy is fetched if the hub has lost that model or has no finished run, or if the copy is a
+device's own model.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +24,16 @@ _RESULT_FILES = (RunFiles.SUMMARY, RunFiles.LATEST_WEIGHTS, RunFiles.BEST_WEIGHT
 
 
 class DeployedResults:
-    """What is worth fetching from a deployment's machines, which the constructor asks.
+    """The results that are worth fetching from a deployment; the constructor asks the hosts.
 
     Attributes:
-        errors: of the hosts that could not be asked.
+        errors: the error of each host that could not be asked.
         hub: the shell of the cloud's host.
         runs: the hub's runs that have a result, oldest first.
-        has_hub_model: whether one of these runs is finished.
-        app_files: the files that a ServerApp has saved in the last of these runs, or None.
+        has_hub_model: whether one of `runs` is finished.
+        app_files: the files that a ServerApp has saved in the last of `runs`, or None.
         device_models: the devices' own models that go with the hub's model in use.
-        device_models_run: the path on the hub of the run that has that model.
+        device_models_run: the path on the hub of the run that has the model in use.
         node_models: the models that the hub lacks, each with the name of its copy.
     """
 

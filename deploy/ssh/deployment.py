@@ -26,13 +26,16 @@ UNKNOWN_ARGUMENTS = ("TOPOLOGY",)
 
 
 class Deployment:
-    """A federation and the shells of its hosts. It needs neither certificates nor the user's code.
+    """A federation and the shells of its hosts.
+
+    A deployment needs neither certificates nor the user's code.
 
     Args:
         config: the configuration.
         inventory: the hosts file.
-        password: the password for sudo on the hosts; "": it is not known yet.
-        ask_password: asks for that password when a host wants it; None: nobody can be asked.
+        password: the password for sudo on the hosts; "": the password is not known yet.
+        ask_password: asks for the password for sudo when a host wants one; None: nobody can be
+            asked.
         arguments: the topology file and the options that name the federation, for advice.
         waits_for_boot: see `RetryPolicy`.
 

@@ -1,4 +1,9 @@
-"""The desired state of one host, computed from the topology and hosts.yaml."""
+"""The desired state of one host, computed from the topology and hosts.yaml.
+
+The desired state lists each file, folder and systemd unit that the host should have. Computing it
+contacts no host, so the preview of `hierfl deploy` can show it. `apply.py` compares the desired
+state with the real host, and changes only what differs.
+"""
 
 from __future__ import annotations
 
@@ -47,9 +52,9 @@ class HostFileEntry:
     """A file or folder that should exist on a host.
 
     Attributes:
-        path: its absolute path.
-        mode: its permissions.
-        owner: the user's name.
+        path: the absolute path on the host.
+        mode: the permission bits.
+        owner: the name of the user who owns the file or folder.
         content: the file's bytes; None for a folder.
     """
 
@@ -59,7 +64,7 @@ class HostFileEntry:
     content: bytes | None
 
     def format_state(self) -> str:
-        """Return "HASH MODE OWNER", as `HostFacts.entries` has it if the host is up to date."""
+        """Return "HASH MODE OWNER", the value in `HostFacts.entries` of an up-to-date host."""
         return f"{self._content_hash} {self.mode:o} {self.owner}"
 
     @cached_property
@@ -108,21 +113,21 @@ class DesiredHostState:
         topologies: a cache shared between hosts, most of which get the same topology file.
         needs: what the host's nodes need; None: nothing but the core of hierfl.
         encoder: the files of `data.encoder`; None: they are not on this machine.
-        data: its nodes' data that lie among `code`, which only their user may read; an empty
-            folder has None.
+        data: the data of the host's nodes that lie among `code`, which only the nodes' user may
+            read; an empty folder has None.
 
     Attributes:
-        units: the units of its nodes.
-        entries: its files and folders, parents first.
+        units: the systemd units of the host's nodes.
+        entries: the host's files and folders, parents first.
         host_only_keys: paths of keys that are not on this machine and must be on the host.
         runs_folder: the cloud's folder of runs if the topology has `repeat`; else "".
         app_folders: the working folders of a Flower app's nodes, which their user creates.
         installs_package: whether a package is installed into a venv on the host.
-        extras: the extras of hierfl that its nodes need.
-        needs_torch: whether its nodes need PyTorch.
-        encoder: the pretrained network that its nodes need, or None.
+        extras: the extras of hierfl that the host's nodes need.
+        needs_torch: whether the host's nodes need PyTorch.
+        encoder: the pretrained network that the host's nodes need, or None.
         kept_folders: folders, with a final slash, whose files stay although they are not in
-            `entries`: that of an encoder which this machine cannot fetch at present.
+            `entries`: the folder of an encoder which this machine cannot fetch at present.
 
     Raises:
         ConfigError: if a node has no valid certificate.

@@ -36,7 +36,8 @@ def fetch_results(deployment: Deployment, out: Path) -> None:
     """Copy what is new of a deployed federation's results into a folder, and say how to use them.
 
     The hub's runs become out/1, out/2 and so on. The nodes' models that the hub has lost go to
-    out/nodes. If the hub is unreachable or has no finished run, all models in use do.
+    out/nodes. If the hub is unreachable or has no finished run, all models that the nodes use go
+    there.
 
     Raises:
         ConfigError: if `out` has other files.
@@ -94,7 +95,7 @@ def _explain_missing_results(deployment: Deployment, out: Path, has_errors: bool
 def _plan_runs(
     fetched: FetchedFolder, results: DeployedResults, writers: dict[RemoteShell, FileWriters]
 ) -> None:
-    """Place the hub's runs, and add the writers of their new files to those of each host."""
+    """Choose a local folder for each of the hub's runs, and add their new files to `writers`."""
     if results.hub is None:
         return
     for run in results.runs:
@@ -141,7 +142,10 @@ def _replaces(new: TracedModel, old: TracedModel) -> bool:
 
 
 def _replace_common_model(out: Path, model: Path | None) -> None:
-    """Let `out` stand for a node's model, through a second copy; None: for its last run again."""
+    """Make a node's model the model that commands find in `out`, through a second copy.
+
+    If `model` is None, that copy is removed, so that commands find the last run in `out` again.
+    """
     common = out / COMMON_MODEL_FOLDER
     if model is None:
         shutil.rmtree(common, ignore_errors=True)

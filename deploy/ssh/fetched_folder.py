@@ -1,8 +1,8 @@
 """The folder into which `hierfl deploy fetch` copies results, and its record of what it has.
 
 A hub that is installed again numbers its runs from 1, and a node replaces its model each night. So
-a copy is identified by the sizes and times of its source's files, not by its name, and another
-source always gets another folder.
+a copy is identified by the sizes and times of its source's files, not by its name, and different
+sources always get different folders.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from hierfl.runs.repeated import list_runs
 NODES_FOLDER = "nodes"
 
 FileWriters = dict[PurePosixPath, Callable[[IO[bytes]], None]]
-"""What stores a file on this machine, by the file's path on its host."""
+"""For each path on a host, the function that stores the file's content on this machine."""
 
 _COMPLETING_FILES = (RunFiles.DESCRIPTION, RunFiles.SUMMARY)
 """These files mark a model or a run as complete, so they are written last, in this order."""

@@ -61,7 +61,8 @@ class HostFleet:
         password: the password for sudo on the hosts.
         topology: the file of `config`.
         hosts: the machines, if they are not exactly as in `file`.
-        code: their files, if `config` is not the topology as the user wrote it.
+        code: the files of the user's code for the machines, if `config` is not the topology as the
+            user wrote it.
         ask_password: see `Deployment`.
         arguments: see `Deployment`.
 
@@ -290,8 +291,8 @@ def _describe_host(
     """Yield lines that describe the desired state of a host.
 
     Args:
-        remote: the connection to it.
-        desired: its desired state.
+        remote: the connection to the host.
+        desired: the host's desired state.
         package: a description of the wheel.
         files: whether each file is named.
     """

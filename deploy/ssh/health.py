@@ -1,4 +1,9 @@
-"""Decides from the hosts' answers whether a deployed federation is well, and what it needs."""
+"""Decides from the hosts' answers whether a deployed federation is well, and what it needs.
+
+Each host has answered a survey (see `survey.py`). This module combines the answers into one
+`FederationHealth`: the state of each node, the facts about the runs, and a list of problems, each
+with the command that mends it. The module contacts no host itself.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +44,10 @@ class NodeHealth:
     """A node, or a group of devices in one process.
 
     Attributes:
-        name: its name in the hosts file.
-        host: its host; None if no host runs it, as for a board.
-        unit: the name of its systemd unit; None without a host.
-        state: the state of that unit; None if there is no unit, or its host has not answered.
+        name: the name of the node or group in the hosts file.
+        host: the node's host; None if no host runs it, as for a board.
+        unit: the name of the node's systemd unit; None without a host.
+        state: the state of the node's unit; None if there is no unit, or its host has not answered.
         absences: since when and why the cloud misses the node, or each device of the group.
     """
 
@@ -55,7 +60,9 @@ class NodeHealth:
 
 @dataclass
 class FederationHealth:
-    """What `hierfl deploy status` shows. A field is empty if the hub has not told it.
+    """What `hierfl deploy status` shows.
+
+    A field is empty if the hub, which is the cloud's host, has not supplied its value.
 
     Attributes:
         name: the federation's name.

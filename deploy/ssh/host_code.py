@@ -1,4 +1,9 @@
-"""Divides the list of a project's files among the machines of a hosts file."""
+"""Divides the list of a project's files among the machines of a hosts file.
+
+Every host gets the user's code. But a project's folder may also hold the data of nodes, and a host
+must get only its own nodes' data. If all of these data travel with the code, the host's `data.root`
+is pointed at the copy; otherwise the user gets a warning.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ from hierfl.shipping.project_files import list_project_files
 from hierfl.units import join_names
 
 _NOTE_PATTERN = re.compile(r"/(\.|readme)", re.IGNORECASE)
-"""Matches what keeps a folder in Git whose data are only on the host."""
+"""Matches hidden files and READMEs, which are no data but may keep an empty folder in Git."""
 
 _HARMLESS_REASONS = (
     FileReason.CACHE,
@@ -34,7 +39,7 @@ _HARMLESS_REASONS = (
     FileReason.COMMAND_FILE,
     FileReason.UNOWNED_DATA,
 )
-"""If a file in a node's root stays for any other reason, the node would miss some of its data."""
+"""The reasons for not sending a file in a node's `data.root` that cost the node no data."""
 
 
 class HostCode:
@@ -49,8 +54,8 @@ class HostCode:
     Attributes:
         bundle: the project's list of files, and its dependencies.
         files: the contents that every host gets, by path.
-        data_by_host: the same for its own nodes' data that lie among the code, and for empty
-            folders, which have None.
+        data_by_host: for each host, the contents of its own nodes' data that lie among the code, by
+            path; an empty folder has None.
 
     Raises:
         ConfigError: if one of the user's modules is missing or cannot be copied.
@@ -100,7 +105,7 @@ class HostCode:
         return host.model_copy(update={"data": str(root)})
 
     def describe_other_files(self) -> list[str]:
-        """Return the lines that name all but the code, to be printed before anything is sent."""
+        """Return lines on the files other than code, to be printed before anything is sent."""
         sent = {path for data in self.data_by_host.values() for path in data}
         unsent = dict.fromkeys(
             self.bundle.node_data.keys() - sent, FileRoute(FileReason.LOCAL_DATA)
@@ -152,7 +157,11 @@ class HostCode:
     def _choose_root(
         self, config: Config, host: InventoryHost, needed: Mapping[Path | None, set[str]]
     ) -> None:
-        """Note a host that is sent all of its nodes' data, or data that its root misses."""
+        """Decide whether a host's `data.root` leads to the data that are sent with the code.
+
+        It does if the host is sent all of its nodes' data, and has no `data` in the hosts file. A
+        host that is sent data to which its `data.root` does not lead is noted for a warning.
+        """
         nodes = list_host_nodes(config, host)
         devices = {config.data_root(node) for node in nodes if config.tree.roles[node] == "device"}
         readers = devices | {config.data_root(node) for node in nodes if node == CLOUD}

@@ -29,12 +29,12 @@ class HostFacts:
         hierfl_version: the version of hierfl in the host's own interpreter; "": it has none.
         package_fingerprint: the fingerprint of the package that is installed in the venv.
         entries: path -> hash of the content, mode and owner, for the desired entries.
-        managed_files: the files in the folders of certificates and of the user's own code, and
-            the empty folders in the latter.
+        managed_files: the files in the folders of certificates and of the user's own code, and the
+            empty folders in the folder of code.
         stray_unit_files: unit files that should not exist.
         code_folders: the folders of code of the units on the host.
         other_config: the `paths.config` of units that are not this deployment's; None: none.
-        topology: the text of its topology; "": it has none.
+        topology: the text of the host's topology; "": it has none.
         runs_folder: the run folder of the cloud's unit; "": there is none.
         unit_fingerprints: unit -> the fingerprint with which it was started; "" if the unit was
             stopped or has failed permanently.

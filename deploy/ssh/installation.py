@@ -66,7 +66,7 @@ class PipOutput:
             self._tail.append(line)
 
     def explain_failure(self, error: RunFailed) -> RunFailed:
-        """Return the error for a failed installation, given that of its script."""
+        """Return the error for a failed installation, given the error of the installing script."""
         # pip takes an index that does not answer for one without versions, and reports a conflict.
         if self._connection_error:
             return RunFailed(

@@ -221,11 +221,12 @@ def read_inventory(path: Path, config: Config | None = None, *others: Config) ->
 
     Args:
         path: the file.
-        config: the federation whose nodes they run; None: any nodes.
-        others: the further trials of an experiment; each node must be in at least one.
+        config: the federation whose nodes the hosts run; None: any nodes.
+        others: the further trials of an experiment; each node must be in at least one trial.
 
     Raises:
-        ConfigError: if the file cannot be read, or keys or values are wrong; it names all of them.
+        ConfigError: if the file cannot be read, or keys or values are wrong; the error names all
+            wrong keys.
     """
     tree = read_yaml_mapping(path, _MINIMAL_EXAMPLE)
     try:

@@ -8,7 +8,11 @@ PI_VOLATILE_FILE = "/usr/lib/systemd/journald.conf.d/40-rpi-volatile-storage.con
 """With this file, Raspberry Pi OS 13 keeps the journal in memory."""
 
 SETTINGS_FILE = "/etc/systemd/journald.conf.d/50-hierfl.conf"
-"""Later names win, so this overrides the system's default, but not a choice in raspi-config."""
+"""hierfl's settings for the journal.
+
+Files with later names win, so this file overrides the system's default, but not a choice in
+raspi-config.
+"""
 
 MAX_JOURNAL_MIB = 64
 

@@ -1,4 +1,9 @@
-"""Finds the models on a deployment's machines from which the hub's model does not descend."""
+"""Finds the models on a deployment's machines from which the hub's model does not descend.
+
+The hub is the cloud's host. A hub that is installed again has lost its runs, while the other nodes
+still hold the model of the last run. Such models are listed, so that the owner can fetch one and
+let the hub go on from it.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +23,9 @@ class LostModel:
 
     Attributes:
         host: the node's host.
-        folder: the name of the model's folder there.
+        folder: the name of the model's folder on that host.
         model: a few words on the model.
-        fetched_as: the name of its copy among the nodes' models that `deploy fetch` brings.
+        fetched_as: the name of the model's copy among the nodes' models that `deploy fetch` brings.
         is_awaited: whether the hub has the model as `start_from`, and has yet to finish that run.
     """
 

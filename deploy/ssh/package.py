@@ -29,7 +29,7 @@ class InstallPackage:
     Attributes:
         name: the wheel's file name.
         wheel: the wheel's bytes.
-        constraints: a constraints file for its dependencies; empty: pip chooses.
+        constraints: a constraints file for the wheel's dependencies; empty: pip chooses.
         requirements: further pip requirements of the user's own code.
         extras: the extras of hierfl that the host's nodes need.
         versions: the versions that were chosen for `requirements`, and are in `constraints`.
@@ -70,7 +70,7 @@ def prepare_install_package(
     Args:
         wheel: a wheel of hierfl; None: a wheel is built from the running version.
         constraints: a constraints file; None: the running version's constraints if `wheel` is None
-            too, else no constraints. Those of the running version yield to `requirements`.
+            too, else no constraints. The running version's constraints yield to `requirements`.
         requirements: what the user's own code needs, for pip.
         extras: the extras of hierfl that any host needs.
         former: the versions of the last deployment, which are kept unless an argument has changed.

@@ -26,7 +26,8 @@ class RemoteFolder:
     Attributes:
         kind: `run`, `model` for a node's model, or `app` for the files of a ServerApp.
         path: the folder on the host.
-        stamps: "SIZE TIME" of each file, by its path in the folder; a changed file has another.
+        stamps: "SIZE TIME" of each file, by its path in the folder; a changed file has another
+            stamp.
     """
 
     kind: str
@@ -84,7 +85,7 @@ def download_files(
 
     Args:
         remote: the host's shell.
-        writers: by the files' absolute paths.
+        writers: the function that stores each file, by the file's absolute path on the host.
         scratch: the folder in which the archive waits until it is complete.
 
     Raises:

@@ -1,4 +1,4 @@
-"""Runs an action on many hosts at once, and asks for the password of sudo when one wants it."""
+"""Runs an action on many hosts at once, and asks for sudo's password when a host wants it."""
 
 from __future__ import annotations
 
@@ -41,8 +41,10 @@ def run_side_by_side(
     Args:
         remotes: the shells of the hosts.
         action: called in a thread for each host. If sudo refuses, the action is called again with
-            the password that was typed last, or with a new one if the host has tried that.
-        ask_password: None: nobody can be asked, and a refusal is the host's error.
+            the password that was typed last, or with a newly typed password if the host has tried
+            the last one.
+        ask_password: asks the user for the password; None: nobody can be asked, and a refusal is
+            the host's error.
         on_error: called as soon as a host has failed.
         max_hosts: the most hosts at a time.
 

@@ -76,9 +76,10 @@ class SudoRefused(RunFailed):
 class RetryPolicy:
     """The one rule by which calls to a host are repeated when ssh fails.
 
-    A host that has answered before is tried for `timeout_s`. Any other may be mistyped, and is
-    tried once after each of `RETRY_DELAYS_S`, within `FIRST_CONTACT_S`. The time is counted over
-    all calls, so a host that stays away is waited for once, and then gets one try per call.
+    A host that has answered before is tried for `timeout_s`. Any other host may have a mistyped
+    name, and is tried once after each of `RETRY_DELAYS_S`, within `FIRST_CONTACT_S`. The time is
+    counted over all calls, so a host that stays away is waited for once, and then gets one try per
+    call.
 
     Args:
         timeout_s: `reconnect_timeout` of the hosts file.
@@ -210,13 +211,13 @@ class RemoteShell:
 
         Args:
             script: the script, for `sh`.
-            data: its standard input, or a file with it.
+            data: the script's standard input, or a file with that input.
             sink: gets the standard output piece by piece, of any length; the result is then "".
-            on_retry: called before each repetition. Without it, only a failed login is repeated,
-                since a script that has begun may have had effects.
+            on_retry: called before each repetition. Without this function, only a failed login is
+                repeated, since a script that has begun may have had effects.
 
         Returns:
-            Its standard output.
+            The script's standard output.
 
         Raises:
             HostUnreachable: if the host cannot be reached, and `retries` has given up.

@@ -92,7 +92,7 @@ def describe_run(run: Mapping[str, Any]) -> str:
     progress = f", {describe_progress(run)}" if "training" in run else ""
     if run["state"] != "finished" and not run.get("training"):
         progress = ", before its first round"
-    # The figures of a finished run's last round need not be those of the model in use.
+    # The figures of a finished run's last round need not describe the model in use.
     figures = run.get("figures") if run["state"] == "running" else ""
     return f"{number}{run['state']}{progress}" + (f", {figures}" if figures else "")
 

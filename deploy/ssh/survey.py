@@ -79,9 +79,9 @@ class HubRuns:
     """The runs of a deployed cloud.
 
     Attributes:
-        path: their folder on the hub.
-        outline: the local outline of that folder. Of many runs it has the last three, the one whose
-            model is in use, and the last one that has failed.
+        path: the folder of the runs on the hub.
+        outline: the local outline of that folder. Of many runs, the outline has the last three, the
+            run whose model is in use, and the last run that has failed.
         locked: the folders in the outline whose run a process of the cloud is working on.
         changed_at: when a file in one of the runs was last created or deleted; 0: there is no run.
     """
@@ -177,10 +177,11 @@ class HostSurvey:
 
     Attributes:
         now: the host's clock, in seconds since 1970.
-        federation: the name in its installed topology; "": it has none.
+        federation: the name in the host's installed topology; "": it has none.
         units: the state of each unit that was asked for.
         models: the content of each node's model.json, by the name of its model folder.
-        start_model: the same for the model that `start_from` has brought to the hub; {}: none.
+        start_model: the content of model.json of the model that `start_from` has brought to the
+            hub; {}: none.
         runs: the cloud's runs; None if they were not asked for.
     """
 
@@ -206,7 +207,7 @@ def survey_host(
         host: the host.
         units: the units to ask for.
         runs: the cloud's run folder, in case its unit names none; "": the host has no cloud.
-        outline: with `runs`, a local folder for their outline, whose content is replaced.
+        outline: with `runs`, a local folder for the outline of the runs, whose content is replaced.
 
     Raises:
         RunFailed: if the host cannot be reached, or its answer is incomplete.

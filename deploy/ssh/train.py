@@ -34,7 +34,7 @@ from hierfl.runs.status import describe_progress
 T = TypeVar("T")
 
 EXIT_SURVEYS = 3
-"""For so many surveys after a failure, the cloud may yet end with an exit code of its own."""
+"""The number of surveys after a run's failure during which the cloud's exit code is awaited."""
 
 
 def train_now(deployment: Deployment, accept_loss: bool = False) -> None:
@@ -179,7 +179,7 @@ class RunProgress:
     Args:
         deployment: the federation.
         cloud: the state of the cloud's unit before the run was requested.
-        runs: the runs at that time.
+        runs: the cloud's runs before the run was requested.
     """
 
     def __init__(self, deployment: Deployment, cloud: UnitState, runs: HubRuns) -> None:

@@ -1,4 +1,8 @@
-"""What a node's systemd unit really does: a unit that is killed again and again is often active."""
+"""Judges whether a node's systemd unit is running, failing, done or stopped.
+
+systemd's own state is not enough: a unit that is killed and restarted again and again is "active"
+most of the time. So the number of restarts, the age of the process and the journal count too.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +18,10 @@ UnitCondition = Literal["running", "restarting", "failed", "done", "stopped", "n
 
 MIN_RESTARTS = 2
 STABLE_AFTER_S = 600.0
-"""A unit that systemd has restarted so often counts as restarting until it has run for so long.
+"""After `MIN_RESTARTS` restarts, a unit counts as restarting until it has run for these seconds.
 
-After a kill for memory it must run for a day, since a node needs its memory only during a run.
+After a kill for lack of memory, the unit must run for a day, since a node needs its memory only
+during a run.
 """
 
 KILLED_FOR_MEMORY = "killed for lack of memory"

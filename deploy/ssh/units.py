@@ -33,8 +33,9 @@ class SystemdUnit:
 
     Attributes:
         role: cloud, edge or device.
-        node: its name in the topology.
-        identities: the names in its certificates: its own, or those of the devices that it runs.
+        node: the node's name in the topology.
+        identities: the names in the unit's certificates: the node's own name, or the names of the
+            devices that the unit runs.
     """
 
     role: str
@@ -191,8 +192,9 @@ def _has_serial_ports(role: str, config: Config, host: InventoryHost) -> bool:
 def format_folder_settings(config: Config, host: InventoryHost, work: str) -> str:
     """Return the lines of a unit that set up its working folder.
 
-    That of a Flower app is `work`, into which the app writes. Its two links let relative paths lead
-    to the app's files and to the data, as they do in the folder of the topology.
+    The working folder of a Flower app is `work`, into which the app writes. Two links in that
+    folder let relative paths lead to the app's files and to the data, as they do in the folder of
+    the topology.
     """
     paths = host.paths
     if config.app is None:
@@ -211,7 +213,8 @@ def format_folder_settings(config: Config, host: InventoryHost, work: str) -> st
 def locate_cloud_data(config: Config, host: InventoryHost) -> str | None:
     """Return the folder for the cloud's test data, if the host's `data.root` is a device's folder.
 
-    It is the topology's folder for the cloud or, if the topology has none, STATE/data/cloud.
+    The result is the topology's folder for the cloud or, if the topology has none,
+    STATE/data/cloud.
     """
     tree = config.tree
     devices = [node for node in list_host_nodes(config, host) if tree.roles[node] == "device"]

@@ -1,7 +1,7 @@
 """Chooses the versions of all packages for hosts whose code has dependencies of its own.
 
 The dry run contacts no host, so versions are chosen for each platform that a host may have. pip on
-a host finds its own among them by their environment markers.
+a host selects the versions for its platform by their environment markers.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ class HostVersions:
     """The versions for each platform, which is written "ARCHITECTURE PYTHON": "x86_64 3.11".
 
     Attributes:
-        fingerprint: identifies the wheel and the requirements for which they were chosen.
+        fingerprint: identifies the wheel and the requirements for which the versions were chosen.
         pins: platform -> package -> version.
-        failures: platform -> uv's explanation of why it has no versions.
+        failures: platform -> uv's explanation of why the platform has no versions.
     """
 
     fingerprint: str = ""
@@ -123,14 +123,15 @@ def resolve_host_versions(
     Args:
         wheel: the file name and the content of hierfl's wheel.
         extras: the extras of hierfl that any host needs.
-        requirements: those of the user's code.
+        requirements: the requirements of the user's code.
         limits: a constraints file that must hold.
         tested: a constraints file whose versions are preferred.
         former: the versions of the last deployment, which are preferred for all other packages.
-        fingerprint: that of the result, unless another attempt may find more versions.
+        fingerprint: the fingerprint that the result gets, unless another attempt may find more
+            versions.
 
     Raises:
-        ConfigError: if a requirement is malformed, or they conflict on all platforms.
+        ConfigError: if a requirement is malformed, or the requirements conflict on all platforms.
     """
     parse_requirements(requirements)
     resolver = PackageResolver()
@@ -145,7 +146,7 @@ def resolve_host_versions(
         hierfl = f"{format_hierfl_requirement(extras)} @ {(folder / wheel[0]).as_uri()}"
         for machine, python in product(ARCHITECTURES, PYTHON_VERSIONS):
             platform = f"{machine} {python}"
-            # uv keeps the versions in its output file where it can. Those of the previous Python
+            # uv keeps the versions in its output file where it can. The previous Python's versions
             # win, so that all machines of one architecture get the same.
             preferred = former.pins.get(platform, {}) | parse_pins(tested, machine)
             output.write_text("\n".join(format_pins(preferred | chosen[machine])), "utf-8")

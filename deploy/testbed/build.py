@@ -57,7 +57,7 @@ def build_testbed(config: Config, out: Path) -> Iterator[NetnsLayout]:
 
     Raises:
         ConfigError: if this machine cannot build a testbed.
-        HierflError: if building it fails.
+        HierflError: if building the testbed fails.
     """
     require_iproute_as_root()
     wiring = NetnsLayout(config, make_testbed_prefix(os.getpid()))

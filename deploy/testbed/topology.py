@@ -23,12 +23,12 @@ class VethPair:
 
     Attributes:
         node: the node's name.
-        interface: its end at the node.
-        port: its end at the switch. The first letter is d or e for the link of a device or an edge
-            to its parent, p for the connection of a parent to a bridge.
+        interface: the name of the pair's end at the node.
+        port: the name of the pair's end at the switch. The first letter is d or e for the link of a
+            device or an edge to its parent, p for the connection of a parent to a bridge.
         bridge: the bridge of the port.
         address: the node's IPv4 address at this interface.
-        link: its rates, delay and loss.
+        link: the link's rates, delay and loss.
     """
 
     node: str
@@ -44,7 +44,7 @@ class NetnsLayout:
 
     Args:
         config: the federation.
-        prefix: the prefix of the names of its namespaces.
+        prefix: the prefix of the names of the testbed's namespaces.
 
     Attributes:
         veth_pairs: the veth pairs of all parents' networks, in the tree's order.

@@ -54,13 +54,15 @@ def micro(
     ] = 2000,
     language: Annotated[
         Literal["python", "c"],
-        typer.Option(help="That of the client; c is an Arduino sketch, and a library for CMake."),
+        typer.Option(
+            help="The language of the client; c is an Arduino sketch, and a library for CMake."
+        ),
     ] = "python",
     period: Annotated[
         str | None,
         typer.Option(
             metavar="TIME",
-            help="Between two readings of the sensors, such as 20ms. Default: as in the data.",
+            help="The time between two sensor readings, such as 20ms. Default: as in the data.",
         ),
     ] = None,
 ) -> None:
@@ -101,7 +103,7 @@ def micro(
 
 
 def _choose_period_s(config: Config, name: str, period: str | None) -> float | None:
-    """Return the seconds of `--period`, or else those between the rows; None if unknown."""
+    """Return the seconds of `--period`, or else the data's period; None if that is unknown."""
     from hierfl.config.boards import list_boards
     from hierfl.config.quantities import parse_duration_s
 

@@ -1,4 +1,9 @@
-"""Adapts the commands of nodes to a container, whose user types Docker's commands instead."""
+"""Adapts the commands of nodes to a container, whose user types Docker's commands instead.
+
+The user of a container cannot add an option to the node's command, so the usual advice in errors
+does not apply, and is reworded here. Docker also restarts a node that fails, so a node whose
+compose file is outdated prints its error once and then waits.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ from hierfl.process.service_advice import choose_advice
 
 
 def adapt_to_container(command: Callable[..., None]) -> Callable[..., None]:
-    """Decorate the command of a node; outside a container, it stays as it is."""
+    """Decorate the command of a node; outside a container, the command is unchanged."""
 
     @functools.wraps(command)
     def run_node(**options: Any) -> None:
@@ -70,7 +75,8 @@ def describe_new_run(folder: Path) -> str:
 def _is_compose_command(topology: Path, overrides: Sequence[str]) -> bool:
     """Return whether a node has the arguments that `hierfl compose` writes.
 
-    Files of 0.8.0 and before set no `ORIGIN_VARIABLE`, so nothing else tells of them.
+    Files of 0.8.0 and before set no `ORIGIN_VARIABLE`, so only the arguments identify such a
+    compose file.
     """
     from hierfl.deploy.containers import layout
 

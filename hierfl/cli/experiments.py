@@ -200,9 +200,9 @@ def loadtest(
 ) -> None:
     """Measure how many devices this machine can serve.
 
-    The links, votes, codecs and checkpoints are those of a real
-    federation. Devices send prepared votes and do not train. Each device
-    has its own connection, unless --processes is given.
+    The links, votes, codecs and checkpoints are the same as in a real federation. Devices send
+    prepared votes and do not train. Each device has its own connection, unless --processes is
+    given.
 
     Example: hierfl loadtest --devices 1000 --steps 50
 

@@ -64,7 +64,7 @@ def run(
     hosts: HostsOption = None,
     ask_sudo: AskSudoOption = False,
 ) -> None:
-    """Run a whole federation on this machine, on those of --hosts, or on those of a Slurm job.
+    """Run a whole federation on this machine, on the machines of --hosts, or in a Slurm job.
 
     Without a topology, it runs the default federation: 2 edges with 3
     devices each, on Fashion-MNIST.
@@ -159,7 +159,7 @@ def _launch_nodes(
     testbed: str | None,
     controls: bool,
 ) -> None:
-    """Run the nodes as processes until the cloud has finished; the arguments are those of `run`."""
+    """Run the nodes as processes until the cloud has finished; `run` describes the options."""
     from hierfl.deploy.launcher.local import run_local
 
     launch: Callable[..., None] = run_local

@@ -99,9 +99,9 @@ def run(
         str | None,
         typer.Option(
             metavar="relay|average|strategy",
-            help="relay: the ServerApp sees each node, as in Flower. average: likewise, but edges"
-            " always average the models. strategy: it sees the edges. Default: strategy if the app"
-            " can run so, else relay.",
+            help="relay: the ServerApp sees each node, as in Flower. average: as relay, but edges"
+            " always average the models. strategy: the ServerApp sees the edges."
+            " Default: strategy if the app can run so, else relay.",
         ),
     ] = None,
     compress: Annotated[
@@ -316,7 +316,7 @@ def edge(
 ) -> None:
     """Run an edge between a Flower server and its clients, all unchanged.
 
-    Start one with --each-client beside the server, and connect one at each site to it.
+    Start an edge with --each-client beside the server, and connect each site's edge to it.
 
     Without that option, Flower's server sees an edge as one client with its clients' mean.
 

@@ -16,8 +16,10 @@ from hierfl.errors import ConfigError, format_error, format_pip_command
 from hierfl.version import read_own_project
 
 ESSENTIAL_PACKAGES = ("click", "flwr", "typer")
-"""These are checked before each command. Others may work although they are old, so they are checked
-only after a failure."""
+"""The packages whose versions are checked before each command.
+
+Other packages may work although they are old, so they are checked only after a failure.
+"""
 
 
 def exit_if_essentials_are_old() -> None:

@@ -73,7 +73,7 @@ def run_on_hosts(
     hosts: Path,
     ask_sudo: bool,
 ) -> None:
-    """Run `hierfl run --hosts`; the arguments are those of that command."""
+    """Run `hierfl run --hosts`; the arguments are that command's options."""
     from hierfl.config.features import RunMode
     from hierfl.deploy.ssh.trials.single_run import choose_run_folder, run_once
 

@@ -18,7 +18,7 @@ def validate_address(text: str) -> str:
     """Return a HOST:PORT text unchanged; a typer callback for options and arguments.
 
     Raises:
-        typer.BadParameter: if it is not host:port.
+        typer.BadParameter: if the text is not host:port.
     """
     from hierfl.config.addresses import split_address
 

@@ -1,4 +1,8 @@
-"""Lets a service, or a node with `repeat`, try ever more rarely while its parent refuses it."""
+"""Lengthens the pause between a node's attempts for as long as its parent refuses the node.
+
+A deployed service, or a node with `repeat`, starts a new process after each refusal. So the time of
+the first refusal is kept in a file, from which each process computes its pause.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +31,8 @@ def back_off_while_refused(config: Config, name: str, marker: Path) -> Iterator[
     Args:
         config: the configuration.
         name: the node's name.
-        marker: a file for the time of the first refusal, since each attempt has a new process. It
-            is deleted as soon as the parent admits the node.
+        marker: a file for the time of the first refusal, since each attempt has a new process. The
+            file is deleted as soon as the parent admits the node.
     """
 
     def forget_refusals() -> None:

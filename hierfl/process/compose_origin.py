@@ -20,8 +20,8 @@ class ComposeOrigin:
     """The value of `ORIGIN_VARIABLE`; the defaults stand for a file of 0.8.0 or before.
 
     Attributes:
-        command: the shell command that writes the file again; "" if it holds a secret.
-        name: the topology's name, and so that of the run folder.
+        command: the shell command that writes the file again; "" if the command holds a secret.
+        name: the topology's name, which is also the name of the run folder.
         project: the value of `--project-name`.
         has_app: whether the topology runs a Flower app, which saves results of its own.
         has_later_nodes: whether some services are in the profile `later`.
@@ -66,7 +66,7 @@ class ComposeOrigin:
 
 
 def format_file_name(project_name: str) -> str:
-    """Return the name that the manual gives a compose file with this `--project-name`, or none."""
+    """Return the manual's name for a compose file with a `--project-name`, which may be ""."""
     return f"compose.{project_name}.yaml" if project_name else "compose.yaml"
 
 

@@ -1,7 +1,7 @@
 """Divides a machine's cores among the processes that compute on it.
 
-A launcher knows how many processes it puts on a machine, but only they know how many cores they
-may use there. So the launcher passes its number in an environment variable.
+A launcher knows how many processes it puts on a machine, but only these processes know how many
+cores they may use there. So the launcher passes the number of processes in an environment variable.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ PROCESSES_VARIABLE = "HIERFL_COMPUTING_PROCESSES"
 """The environment variable with the number of processes that share cores and a CPU quota."""
 
 CONTAINERS_VARIABLE = "HIERFL_COMPUTING_CONTAINERS"
-"""The same for containers, which share the machine's cores, but have a CPU quota each."""
+"""The environment variable with the number of containers that share the machine's cores.
+
+Unlike processes, containers have a CPU quota each.
+"""
 
 
 def count_own_cores(default_processes: int = 1) -> int:

@@ -9,7 +9,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 MAX_SIMILAR_WARNINGS = 2
-"""Of more warnings that differ only in their file and numbers, only the first is printed."""
+"""The most warnings that are all printed if they differ only in their file and numbers.
+
+Of a larger group, only the first warning is printed.
+"""
 
 _NUMBER_PATTERN = re.compile(r"(?<![\w.])(?<!class )\d[\d.,:T-]*(?: (\w+?)s?\b)?")
 """A number or a time, and the singular of the word after it; not a class or a part of a name."""

@@ -16,7 +16,7 @@ MAX_IDLE_BYTES_PER_S = 100
 
 
 class IdlenessDetector:
-    """Compares what this process has done with the last time that it was asked."""
+    """Tells whether this process has done any work between two calls of `has_been_idle`."""
 
     def __init__(self) -> None:
         self._start_interval()
@@ -24,8 +24,8 @@ class IdlenessDetector:
     def has_been_idle(self) -> bool:
         """Return whether the process has hardly computed, read or written since the last call.
 
-        A process with child processes is not idle, since they may work for it. Neither is one whose
-        system does not count the bytes, such as macOS.
+        A process with child processes is not idle, since they may work for it. Neither is a process
+        whose system does not count the bytes, such as macOS.
         """
         elapsed_s = time.monotonic() - self._started_at
         cpu_s = time.process_time() - self._cpu_s

@@ -24,8 +24,8 @@ def warn_once(warn: Callable[[str], object], line: str, warned: set[str] | None 
     Args:
         warn: receives the line.
         line: the warning.
-        warned: the lines so far, for a warning that each run or object gives anew; None: those of
-            the whole process.
+        warned: the lines so far, for a warning that each run or object gives anew; None: the lines
+            so far of the whole process.
 
     >>> warned = set()
     >>> for line in ("no GPU", "no GPU", "no labels"):

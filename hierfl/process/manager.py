@@ -75,7 +75,7 @@ class ProcessSpec:
         inherited_streams: which of the descriptors 1 and 2 go to the launcher's streams, not to the
             log.
         namespace: the network namespace; "": the launcher's.
-        environment: environment variables, in addition to those of all processes.
+        environment: environment variables, in addition to the variables that all processes get.
         remote_prefix: a command that starts the process on another machine (see `PythonProgram`);
             empty: the process runs on this machine.
     """
@@ -93,9 +93,9 @@ class ProcessSpec:
 class ManagedProcess:
     """A process that `ProcessManager` has started, with its exit code and last output.
 
-    Its output reaches the launcher through a pipe. A thread appends it to the log and keeps the
-    last lines in memory, so that an error message has them even if the disk is full. Another thread
-    waits for its end.
+    The process's output reaches the launcher through a pipe. A thread appends the output to the log
+    and keeps the last lines in memory, so that an error message has them even if the disk is full.
+    Another thread waits for the process's end.
 
     Args:
         command: the description from which the process was started.

@@ -2,7 +2,8 @@
 
 The wall clock cannot tell a slow device from a busy machine. The CPU time can, but leaves out the
 waits for a GPU or a disk, which belong to the work. Linux counts how long a thread was ready to run
-but had no CPU, and the wall time without that is the measure here. Elsewhere it is the CPU time.
+but had no CPU, and the measure here is the wall time minus that waiting time. On other systems, the
+measure is the CPU time.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ SCHEDULER_STATISTICS = "/proc/thread-self/schedstat"
 
 
 class OwnTimer:
-    """Measures from its creation; it must be read in the thread that has created it."""
+    """A timer that starts when it is created, and must be read in the thread that created it."""
 
     def __init__(self) -> None:
         self._started_at = time.monotonic()
@@ -22,7 +23,7 @@ class OwnTimer:
         self._queued_s = _read_queued_s()
 
     def read_seconds(self) -> float:
-        """Return the seconds for which the thread has worked, or waited for other than a CPU."""
+        """Return the seconds for which the thread has worked, or waited for anything but a CPU."""
         queued_s = _read_queued_s()
         cpu_s = time.thread_time() - self._cpu_s
         if queued_s is None or self._queued_s is None:

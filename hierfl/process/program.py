@@ -47,8 +47,10 @@ SERVICE_VARIABLE = "HIERFL_SERVICE"
 """Set in the services of `hierfl deploy`, which start a node again after each failure."""
 
 CLOUD_DATA_VARIABLE = "HIERFL_CLOUD_DATA"
-"""The folder of the cloud's test data, which need not exist, if `data.root` is that of a device on
-the same machine."""
+"""The environment variable with the folder of the cloud's test data, which need not exist.
+
+The variable is set if `data.root` is the data folder of a device on the same machine.
+"""
 
 LEDGER_FOLDER_VARIABLE = "HIERFL_LEDGER_FOLDER"
 """The environment variable with the folder of devices' privacy ledgers, if these must outlast the

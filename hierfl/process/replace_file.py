@@ -90,7 +90,7 @@ def rename_path(old: Path, new: Path) -> None:
 def replace_folder(folder: Path, new: Path) -> None:
     """Sync the folder `new`, and let it take the place of `folder`, which need not exist.
 
-    On Linux this is one step. Elsewhere, `restore_folder` repairs an interruption.
+    On Linux the replacement is one step. Elsewhere, `restore_folder` repairs an interruption.
 
     Raises:
         OSError: if this fails; `folder` is then whole, old or new.

@@ -1,4 +1,4 @@
-"""Starts a program again for as long as it asks for that, from a process with little memory.
+"""Restarts a program whenever it exits with `RESTART_EXIT_CODE`, from a very small process.
 
 This file is also run as a script, for months, so it imports nothing of hierfl.
 """

@@ -40,7 +40,7 @@ JOB_BINDING_VARIABLES = (
     "SLURM_CPU_BIND",
     "SLURM_MEM_BIND",
     "SLURM_DISTRIBUTION",
-    # These ask for the GPUs of the whole job or of one task, not for those of one machine.
+    # These ask for the GPUs of the whole job or of one task, not for one machine's GPUs.
     "SLURM_GPUS",
     "SLURM_GPUS_PER_NODE",
     "SLURM_GPUS_PER_SOCKET",

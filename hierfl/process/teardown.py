@@ -2,7 +2,8 @@
 
 Python's own exit clears every module, and PyTorch then unregisters each operator. That can take
 seconds, most of all in a forked process, which first copies the memory that it has shared. hierfl
-closes its files itself and needs none of it. A user's code may, so its process ends as Python does.
+closes its files itself and needs none of this teardown. A user's code may need it, so a process
+that has run such code ends in Python's usual way.
 """
 
 from __future__ import annotations
@@ -61,7 +62,10 @@ def _is_hierfl_main_module() -> bool:
 
 
 def _has_customized_site() -> bool:
-    """Whether Python has run a user's module at its start; that of the system does not count."""
+    """Return whether Python has run a user's `sitecustomize` or `usercustomize` at its start.
+
+    The system's own module, in the folder of the standard library, does not count.
+    """
     modules = (sys.modules.get(name) for name in ("sitecustomize", "usercustomize"))
     files = (getattr(module, "__file__", None) for module in modules)
     return any(Path(file).parent != Path(sysconfig.get_path("stdlib")) for file in files if file)

@@ -1,8 +1,7 @@
 """Relays a parent's requests from an edge's ClientApp to the edge's ServerApp.
 
 Flower starts a new process at the edge for each of the cloud's messages, while the edge's state is
-in the process of its ServerApp. So requests are forwarded over a Unix socket, and the status of the
-parent's run is polled.
+in the process of its ServerApp. So the ClientApp forwards each request over a Unix socket.
 """
 
 from __future__ import annotations
@@ -85,7 +84,8 @@ def send_relay_request(socket: Path, request: bytes, connect_timeout: float = 0.
     """Send a request to the edge's ServerApp; return the reply, however long it takes.
 
     Raises:
-        LinkError: if no process listens there within `connect_timeout` seconds, or it fails.
+        LinkError: if no process listens there within `connect_timeout` seconds, or the request
+            fails.
     """
     is_listening(socket, connect_timeout)
     with grpc.insecure_channel(f"unix:{socket}", GRPC_OPTIONS) as channel:

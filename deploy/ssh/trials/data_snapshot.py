@@ -20,10 +20,10 @@ class DataEntry:
     """A file or a folder at one moment.
 
     Attributes:
-        path: where it is on this machine.
-        size: its bytes; 0 for a folder.
-        digest: the SHA-256 of these bytes, or `FOLDER_HASH`.
-        modified_at: its time of modification, in seconds since 1970.
+        path: the path on this machine.
+        size: the file's size in bytes; 0 for a folder.
+        digest: the SHA-256 of the file's content, or `FOLDER_HASH`.
+        modified_at: the time of the last modification, in seconds since 1970.
     """
 
     path: Path

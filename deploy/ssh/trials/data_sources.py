@@ -1,4 +1,4 @@
-"""Selects the user's data that a host with `copy_data` gets: those of its nodes, and no others."""
+"""Selects the user's data that a host with `copy_data` gets: only the data of its own nodes."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def select_data_sources(
         warn: gets a sentence for each path of a Flower app that is not copied, or is shared.
 
     Raises:
-        ConfigError: if data are missing, or cannot be copied without those of other nodes.
+        ConfigError: if data are missing, or cannot be copied without the data of other nodes.
     """
     readers = (CLOUD, *config.tree.devices)
     if config.app is not None:
@@ -110,7 +110,7 @@ def list_copied_paths(
     that lead nowhere and former nodes' data are left out, which `warn` is told.
 
     Raises:
-        ConfigError: if anything else in it must not reach the nodes' host.
+        ConfigError: if anything else in `path` must not reach the nodes' host.
         OSError: if a folder cannot be read.
     """
     listing = list_data_files(rules, path, nodes)

@@ -64,7 +64,7 @@ def require_all(results: Mapping[str, T | HierflError]) -> dict[str, T]:
     """Return the results of all hosts.
 
     Raises:
-        RunFailed: with the errors, if there are any; a ClaimLost if all are such.
+        RunFailed: with the errors, if there are any; a ClaimLost if all errors are of that class.
     """
     errors = {name: result for name, result in results.items() if isinstance(result, HierflError)}
     if errors:

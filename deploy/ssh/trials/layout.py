@@ -53,7 +53,7 @@ class TrialFolder:
     """The folder of one attempt at a trial on a host. Only `run`, `exits` and `work` are writable.
 
     Attributes:
-        path: its absolute path.
+        path: the folder's absolute path on the host.
         name: the name of the run folder, which the report shows.
     """
 

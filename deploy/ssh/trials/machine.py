@@ -1,4 +1,9 @@
-"""What a trial does on one host, each step with one ssh login: claim, start, watch and fetch."""
+"""What a trial does on one host, each step with one ssh login: claim, start, watch and fetch.
+
+A trial is a run that uses the machines of a hosts file for a while. A command first claims a
+machine, so that no other command starts nodes there at the same time. Each start of a trial from
+its beginning is an attempt, and has a folder of its own on the host.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,11 @@ from hierfl.errors import RunFailed
 from hierfl.file_names import RunFiles
 
 RUNTIME_FOLDER = "/run"
-"""Emptied at each boot. It has the claim, and systemd keeps a folder here for each running node."""
+"""The folder on a host that is emptied at each boot.
+
+This folder has the claim, by which a command reserves the machine. systemd also keeps a folder here
+for each running node.
+"""
 
 UNIT_PREFIX = "hierfl-trial"
 
@@ -72,7 +81,7 @@ class ClaimOwner:
 
     Attributes:
         name: hexadecimal digits, which are the same for all commands with one `--out`.
-        description: one line that tells other users who it is.
+        description: one line that tells other users which command this is.
     """
 
     name: str
@@ -84,18 +93,20 @@ class MachineFacts:
     """What a machine has answered to a claim.
 
     Attributes:
-        address: the IP address at which ssh has reached it, or else its name for ssh.
+        address: the IP address at which ssh has reached the machine, or else the machine's name for
+            ssh.
         deployed: the name of the federation that `hierfl deploy` has installed; "": none.
         refusal: why no trial can start now; None if the claim has succeeded.
-        states: those of `started`, `running` and `finished` that hold for the attempt.
-        package_fingerprint: that of the installed package.
+        states: which of the states `started`, `running` and `finished` hold for the attempt.
+        package_fingerprint: the fingerprint of the installed package.
         hierfl_version: the version in the host's `python`, if it was asked for.
         code_hashes: the SHA-256 of each file of the user's code, by path.
-        systemd_version: None if it is unknown.
+        systemd_version: the version of the machine's systemd; None if it is unknown.
         boot: a text that changes with each boot.
         is_new_claim: whether a boot or another command may have changed the machine's files.
         enabled_units: the units of a deployment that a boot starts.
-        stopped_units: those that a boot has started since the last claim, and this one has stopped.
+        stopped_units: the units that a boot has started since the last claim, and that this claim
+            has stopped.
     """
 
     address: str
@@ -119,7 +130,7 @@ class TrialMachine:
 
     Args:
         host: the host, as `use_trial_paths` returns it.
-        remote: its shell.
+        remote: the host's shell.
         owner: this command.
     """
 
@@ -139,10 +150,10 @@ class TrialMachine:
         """Reserve the machine unless it is in use, and return its state.
 
         Args:
-            folder: that of the attempt whose states are asked for.
+            folder: the folder of the attempt whose states are asked for.
             kept: the attempts whose folders stay; this command's other folders are removed.
-            last: the answer to this command's last successful claim. Without one, the host's
-                `python` is asked for its version of hierfl.
+            last: the answer to this command's last successful claim. Without such an answer, the
+                host's `python` is asked for its version of hierfl.
         """
         python = None if last else self.host.python
         summary = f"{folder.run}/{RunFiles.SUMMARY}"

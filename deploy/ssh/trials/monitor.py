@@ -1,4 +1,9 @@
-"""Decides from the hosts' reports whether a trial has ended, has failed, or has lost a node."""
+"""Decides from the hosts' reports whether a trial has ended, has failed, or has lost a node.
+
+A trial's nodes run on other machines, so their exits cannot be observed directly. Instead, each
+host sends lines over ssh: a heartbeat, the exits of its processes, and the cloud's output.
+`watch_trial` collects these lines, and `TrialMonitor` judges them and the hosts' silence.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,7 @@ class TrialFailure:
     Attributes:
         message: one line that names the node or the machine.
         process: the process whose log has the cause.
-        exit_code: that of the command, if it ends with this failure.
+        exit_code: the command's exit code, if the command ends with this failure.
         would_repeat: whether other trials would wait as long, and then fail in the same way.
         is_outage: whether a machine has restarted or fallen silent, so that another try may work.
         fault: the machine's fault that `message` names, or "".
@@ -96,7 +101,7 @@ class TrialMonitor:
         """Take a line of a host.
 
         Args:
-            host: its name.
+            host: the host's name.
             line: `output TEXT` of the cloud, from the first line on in each connection; `rounds N`,
                 also as a heartbeat; `exit PROCESS RESULT STATUS`, with systemd's words, which are
                 missing after a power cut; before that `fault KIND`, as `TrialMachine.find_fault`

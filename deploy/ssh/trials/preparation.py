@@ -24,7 +24,7 @@ class HostPreparation:
     Args:
         pool: the connections.
         packages: what the trials need installed.
-        data: copies their data.
+        data: copies the trials' data.
         report: gets lines on the progress.
 
     Attributes:

@@ -1,4 +1,8 @@
-"""Checks before a trial that each child's machine reaches the address of its parent."""
+"""Checks before a trial that each child's machine reaches the address of its parent.
+
+A wrong address or a firewall would otherwise show only when the nodes give up waiting. So a small
+program first listens at each parent's address, and each child's host connects to that address.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,7 @@ class ReachabilityCheck:
         """Connect from a host to the parents of its nodes.
 
         Raises:
-            RunFailed: if one does not answer.
+            RunFailed: if a parent does not answer.
         """
         host = machine.host.name
         parents = {

@@ -1,4 +1,10 @@
-"""Runs trials on the machines of a hosts.yaml, one at a time, and fetches their run folders."""
+"""Runs trials on the machines of a hosts.yaml, one at a time, and fetches their run folders.
+
+A trial is one run on these machines. For each trial, `HostRunner` claims the machines, installs and
+copies what they lack, starts the nodes, watches them, and fetches their files. The run folder
+records the attempt, so that a later command can take over a trial that went on without this
+process.
+"""
 
 from __future__ import annotations
 
@@ -120,8 +126,9 @@ class HostRunner:
         out: the run folder, or the folder of an experiment.
         topology: the topology file, which is never copied to a host with the user's code.
         password: the password for sudo on the hosts.
-        is_experiment: whether `out` has many runs. An interrupted one then starts again, so that
-            its times are true, and only its rounds are shown. A single run resumes, and shows all.
+        is_experiment: whether `out` has many runs. An interrupted run then starts again, so that
+            its times are true, and only its rounds are shown. A single run resumes, and shows all
+            of its output.
         progress: whether to print anything but warnings.
 
     Raises:
@@ -221,7 +228,8 @@ class HostRunner:
     def run(self, config: Config, folder: Path) -> None:
         """Run one of the planned runs, or take it over, and fetch its files into `folder`.
 
-        A run that a machine's restart or absence has ended is repeated once, when it is back.
+        A run that a machine's restart or absence has ended is repeated once, when the machine is
+        back.
 
         Raises:
             TrialFailed: if the run fails, with its logs in `folder`, or a machine cannot be used.
@@ -318,7 +326,7 @@ class HostRunner:
         return list_trial_folders(self._out) if self._is_experiment else [self._out]
 
     def _lock_out(self) -> None:
-        """Become the only command that runs trials for `out`, and read its name."""
+        """Become the only command that runs trials for `out`, and read or draw its claim's name."""
         if self._owner is not None:
             return
         file = self._out / RunFiles.HOSTS_OWNER

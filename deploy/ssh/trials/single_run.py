@@ -44,7 +44,7 @@ def run_once(
 ) -> None:
     """Run a federation on the hosts, or continue it there, unless it has finished in `folder`.
 
-    The arguments are those of `HostRunner`.
+    `HostRunner` describes the arguments; `hosts` is its `file`, and `folder` is its `out`.
 
     Raises:
         HierflError: if the run fails, or `folder` has another run.
