@@ -49,8 +49,9 @@ def merge_numberings(
     """Return the numbering of two groups of nodes together.
 
     Args:
-        first: that of one group; None: its loaders do not tell, or its release is up to 0.7.0.
-        second: that of the other group.
+        first: the numbering of one group; None if the group's loaders do not tell their numbering,
+            or if the group runs a release up to 0.7.0.
+        second: the numbering of the other group, or None.
         by_name: whether the groups' classes are matched by their names, and not by numbers.
     """
     if first and second:

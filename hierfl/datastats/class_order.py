@@ -1,4 +1,4 @@
-"""Decides which output of the model is which class, and tells users if it is not their number.
+"""Decides which output of the model is which class, and warns if loaders use other numbers.
 
 While summaries are merged, `Facts.labels` has the sorted classes with samples, as in all releases,
 and `Facts.numbering` travels beside them. Only the summary of all nodes gets the loaders' order.
@@ -47,7 +47,7 @@ def drop_last_empty_classes(facts: Facts) -> Facts:
 
 
 def reorder_classes(facts: Facts, labels: tuple[int, ...] | tuple[str, ...]) -> Facts:
-    """Return a summary with the given classes; those that it lacked have the count 0."""
+    """Return a summary with the given classes; classes that the summary lacked have the count 0."""
     names = [normalize_class_name(str(label)) for label in facts.labels]
     count_by_name = dict(zip(names, facts.counts, strict=False))
     counts = [count_by_name.get(normalize_class_name(str(label)), 0) for label in labels]

@@ -53,7 +53,7 @@ class ClassShares:
 
     @classmethod
     def from_counts(cls, counts: Mapping[str, int]) -> ClassShares:
-        """Return the shares of a device that has so many samples of each class."""
+        """Return a device's shares of the classes, given its number of samples of each class."""
         samples = sum(counts.values())
         return cls(samples, {name: count / samples for name, count in counts.items() if count})
 
@@ -72,7 +72,7 @@ class ClassShares:
         return data
 
     def rename_classes(self, own: Facts, merged: Facts) -> ClassShares:
-        """Return these shares of a node with the summary `own`, by the labels of `merged`."""
+        """Return these shares with the class names of the summary `merged` in place of `own`'s."""
         own_named, merged_named = align_classes(own, merged)
         spellings = {
             normalize_class_name(str(name)): str(label)
@@ -88,8 +88,9 @@ class ClassShares:
 def merge_class_shares(children: Iterable[ClassShares], *, are_devices: bool) -> ClassShares:
     """Return what a parent passes on, given its children's shares with common names of classes.
 
-    The skew is that between the children, or their own mean skew if that is larger. An edge with
-    one device passes on nothing: its shares would be the device's, and it has no majority.
+    The result has the skew between the children, or the mean of the children's own skews if that
+    mean is larger. An edge with one device passes on nothing: its shares would be the device's, and
+    it has no majority.
 
     >>> east = ClassShares.from_counts({"cat": 170, "dog": 30})
     >>> west = ClassShares.from_counts({"cat": 60, "dog": 140})

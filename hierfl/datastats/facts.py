@@ -1,7 +1,7 @@
 """Facts: a summary of a node's data, with counts and moments but no samples.
 
-Summaries are made before the models are built. Each parent merges those of its children, and all
-nodes receive the overall result. This module needs no torch, because edges use it too.
+Summaries are made before the models are built. Each parent merges the summaries of its children,
+and all nodes receive the overall result. This module needs no torch, because edges use it too.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class FactsConflict(DataError):
     """The error that the data of two nodes are incompatible, so one model cannot learn both.
 
     Args:
-        name: the node whose data differ from those of the others.
+        name: the node whose data differ from the data of the other nodes.
         other: the name of one of the other nodes.
         difference: a description of the difference.
     """
@@ -156,7 +156,7 @@ class FeatureMoments:
         return FeatureMoments(self.count, tuple(mean), tuple(m2), tuple(missing))
 
     def complete_from(self, other: FeatureMoments | None) -> FeatureMoments:
-        """Return these moments with those of `other` for the features without any value."""
+        """Return these moments, with the moments of `other` for the features without any value."""
         is_empty = self.count_known() == 0
         if other is None or not is_empty.any():
             return self
@@ -216,7 +216,8 @@ class Facts:
             and up to release 0.3.0.
         numbering: how the users' loaders number their classes; None: they do not tell.
         local_counts: by `str(label)`, the samples of a node's own data set, if each has one class.
-            They are never serialized, and a merged summary has those of its first part.
+            These counts are never serialized, and a merged summary has the counts of its first
+            part.
     """
 
     examples: JsonCount
@@ -271,7 +272,7 @@ class Facts:
 
     @property
     def class_names(self) -> tuple[str, ...]:
-        """`labels` if they are names; otherwise empty."""
+        """The names of the classes: `labels` if these are names, and otherwise empty."""
         return tuple(label for label in self.labels if isinstance(label, str))
 
     @property
@@ -417,8 +418,9 @@ class Facts:
 def _nest_numbering(tree: dict[str, Any]) -> None:
     """Move `numbering` to its place in the released JSON format, below the key "profile".
 
-    The two are unrelated. But releases up to 0.7.0 refuse unknown keys of a summary and ignore
-    those of a profile, and later releases have stored the numbering there.
+    The numbering and the profile are unrelated. But releases up to 0.7.0 refuse unknown keys of a
+    summary and ignore unknown keys of a profile, and later releases have stored the numbering
+    there.
     """
     if numbering := tree.pop("numbering", None):
         profile = vars(tree["profile"]) if "profile" in tree else {}

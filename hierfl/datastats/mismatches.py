@@ -13,7 +13,7 @@ from hierfl.datastats.facts import Facts
 from hierfl.datastats.profile import MAX_PROFILED_COLUMNS, ColumnRange, ColumnRanges
 
 MIN_UNIT_FACTOR = 6.0
-"""The smallest factor that counts as another unit; that between g and m/s² is 9.8."""
+"""The smallest factor that counts as another unit; the factor between g and m/s² is 9.8."""
 
 MIN_STUCK_ROWS = 64
 STUCK_FACTOR = 8
@@ -23,7 +23,7 @@ MAX_CLIMATE_DIFFERENCE = 5.0
 """The degrees by which converted temperatures may miss the range of the others."""
 
 MAX_TEMPERATURE_SPREAD = 70.0
-"""The widest range, in kelvins, that is taken for one of temperatures."""
+"""The widest range, in kelvins, that is taken for a range of temperatures."""
 
 MAX_NAMED = 3
 """The number of columns or nodes that a warning names; further ones are counted."""

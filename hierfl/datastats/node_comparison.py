@@ -72,7 +72,7 @@ def describe_mismatched_nodes(config: Config, facts: Mapping[str, Facts]) -> lis
 
 
 def describe_own_mismatch(config: Config, name: str, own: Facts, merged: Facts) -> list[str]:
-    """Return the warnings about a device that its edge could not compare: a late or masked one.
+    """Return the warnings about a late or masked device, which its edge could not compare.
 
     Args:
         config: the configuration.
@@ -84,7 +84,7 @@ def describe_own_mismatch(config: Config, name: str, own: Facts, merged: Facts) 
     if config.is_masked and merged.profile is not None:  # the odd device must find out itself
         usual_step = merged.profile.time_steps[:1]
         merged = replace(merged, profile=replace(merged.profile, time_steps=usual_step))
-    # With `start_from`, the merged moments can be those of the earlier model's data.
+    # With `start_from`, the merged moments can describe the earlier model's data.
     if config.is_masked and config.start_from is None:
         inputs = _subtract_moments(merged.inputs, own.inputs)
         targets = _subtract_moments(merged.targets, own.targets)
@@ -205,10 +205,11 @@ def _describe_units(
 
 
 def _describe_unit_groups(column: str, ranges: Mapping[str, ColumnRange]) -> Iterator[str]:
-    """Describe each group of nodes whose unit of a column is not that of the largest group.
+    """Describe each group of nodes that has another unit in a column than the largest group.
 
-    Only neighbours in size are compared: if there are nodes of all sizes in between, a small and a
-    large one merely differ. So do constants, such as the altitude of a station.
+    Only neighbours in size are compared: if there are nodes of all sizes in between, a node with
+    small values and a node with large values merely differ. So do constants, such as the altitude
+    of a station.
     """
     places = {node: i for i, (node, found) in enumerate(ranges.items()) if found.width}
     nodes = [node for node in places if ranges[node].max_level]

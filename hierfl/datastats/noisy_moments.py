@@ -1,11 +1,11 @@
 """Estimates the mean and deviation of columns with differential privacy, without known bounds.
 
-The method is that of Karwa and Vadhan 2018 (arXiv 1711.03908, algorithms 1 to 3). For each column:
+The method is from Karwa and Vadhan 2018 (arXiv 1711.03908, algorithms 1 to 3). For each column:
 
 1. A histogram of the differences of random pairs, in bins that grow by `SCALE_RATIO`, gives the
    scale.
 2. A histogram of the values, in bins of that scale, gives the location.
-3. The mean is that of the values after they are clipped around this location.
+3. The values are clipped around this location, and then averaged to give the mean.
 
 Each step is a Gaussian mechanism on a fixed number of bins or on one sum. Gaussian mechanisms with
 the noise multipliers s_i are together one with 1/s^2 = sum_i 1/s_i^2 (Dong, Roth and Su 2022, arXiv
@@ -63,7 +63,8 @@ def estimate_moments(
     Args:
         table: a row for each sample, [n, f]. NaN stands for a missing value.
         count: the number of rows, or its expected value; it is not protected.
-        noise_multiplier: that of the one Gaussian mechanism which the whole result amounts to.
+        noise_multiplier: the noise multiplier of the single Gaussian mechanism that all steps
+            together amount to.
         noise: draws the pairs and the noise.
     """
     shuffled = table[np.argsort(noise.draw_uniform(len(table)))]

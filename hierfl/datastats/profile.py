@@ -54,7 +54,7 @@ class ColumnRange:
         low: the 1st percentile.
         high: the 99th percentile.
         min_level: the lowest level; 0 if all values are 0.
-        max_level: the highest level, likewise.
+        max_level: the highest level; 0 if all values are 0.
         repeats: the longest run of equal values, rounded up to a power of 2; 0: unknown.
     """
 
@@ -109,7 +109,7 @@ class ColumnRange:
         return self.low - margin <= value <= self.high + margin
 
     def __or__(self, other: ColumnRange) -> ColumnRange:
-        """Return the range that covers both."""
+        """Return the range that covers this range and the other range."""
         return ColumnRange(
             min(self.low, other.low),
             max(self.high, other.high),
@@ -147,7 +147,7 @@ class DataProfile:
 
 
 def merge_profiles(profiles: Sequence[DataProfile | None]) -> DataProfile | None:
-    """Return the profile that covers those of several nodes; None if no node has one."""
+    """Return the profile that covers the profiles of several nodes; None if no node has any."""
     known = [profile for profile in profiles if profile is not None]
     if not known:
         return None
@@ -162,7 +162,7 @@ def merge_profiles(profiles: Sequence[DataProfile | None]) -> DataProfile | None
 
 
 def select_ranges(ranges: ColumnRanges, names: Sequence[str]) -> dict[str, ColumnRange]:
-    """Return the ranges of those of the named columns that have one, in the given spelling."""
+    """Return the range of each named column that has a range, by the name as it is given."""
     values = [*ranges.values()]
     places = zip(names, match_column_names(tuple(names), tuple(ranges)), strict=True)
     return {name: values[place] for name, place in places if place != ABSENT_COLUMN}

@@ -15,7 +15,7 @@ class Recording(NamedTuple):
         name: the cells in the columns `csv.series`; "" without such columns.
         rows: the number of rows.
         start: the earliest time, in seconds since 1970; NaN if the rows have no times.
-        end: the latest time, likewise.
+        end: the latest time, in seconds since 1970; NaN if the rows have no times.
         file: the file of the first row.
         step: the usual seconds between two rows of its series; None: unknown or irregular.
     """

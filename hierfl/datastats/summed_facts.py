@@ -116,7 +116,11 @@ def _make_zero_moments(moments: FeatureMoments | None) -> FeatureMoments | None:
 
 
 def _moments_to_sums(moments: FeatureMoments | None, blank: FeatureMoments) -> list[int]:
-    """Return the count and each feature's sum, sum of squares and, like `blank`, missing values."""
+    """Return moments as integers that can be added: the count, the sums and the sums of squares.
+
+    Each feature's number of missing values follows if `blank` has such numbers. Without `moments`,
+    all integers are 0.
+    """
     if moments is None:
         return [0] * (1 + 2 * len(blank.mean) + len(blank.missing))
     sums = []

@@ -21,8 +21,8 @@ MIN_DENSE_VALUES = 20
 def find_wild_samples(samples: Array) -> Array:
     """Return which samples, [n, f] or [n, steps, f], have a wild value, bool [n].
 
-    A column that is nearly constant, such as a rare category, has none. If half of the samples
-    have one, that is normal, and none is returned.
+    A column that is nearly constant, such as a rare category, has no wild values. If half of the
+    samples have a wild value, such values are normal, and no sample is marked.
     """
     rows = samples.reshape(-1, samples.shape[-1])
     low = np.quantile(rows, TAIL_SHARE, axis=0, method="higher")

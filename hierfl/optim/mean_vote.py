@@ -53,7 +53,7 @@ def vote(optimizer: OptimizerT) -> OptimizerT:
         optimizer: any optimizer but LBFGS, or a wrapper of one, such as Accelerate's.
 
     Raises:
-        TypeError: if it is neither.
+        TypeError: if `optimizer` is neither an optimizer nor a wrapper of an optimizer.
         HierflError: from `step`, if the nodes' tensors differ, the app has differential privacy or
             SecAgg+, nodes share the process, or the parent is of a release up to 0.8.0.
     """
@@ -116,7 +116,10 @@ def _replace_gradients(
 
 
 def _split_at_repeats(parameters: list[Tensor]) -> list[list[Tensor]]:
-    """Return runs of distinct parameters: a tied one may be listed twice, with one residual."""
+    """Split a list of parameters into consecutive parts in which no parameter occurs twice.
+
+    An optimizer may list a tied parameter twice, but the parameter has only one residual.
+    """
     runs: list[dict[int, Tensor]] = [{}]
     for parameter in parameters:
         if id(parameter) in runs[-1]:

@@ -42,8 +42,8 @@ class SignSGD(Optimizer):
     not pull the model its way. A tie gets a random sign, and the signs of exact zeros cancel each
     other. A node whose gradient is not finite keeps its momentum, and takes the others' step.
 
-    Without a train message from hierfl's link, the step is that of `torch.sign(m)`, and a warning
-    says so once.
+    Without a train message from hierfl's link, the step uses the node's own signs, `torch.sign(m)`,
+    and a warning says so once.
 
     Args:
         params: the parameters, or groups of them with their own settings.

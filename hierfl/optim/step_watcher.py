@@ -1,6 +1,7 @@
 """Watches which parameters an app's optimizers train, and finds them among a message's arrays.
 
-An optimizer knows no names, and a message no tensors. So they are matched by their values.
+An optimizer does not know the names of its parameters, and a message has named arrays but not the
+model's tensors. So parameters and arrays are matched by their values.
 """
 
 from __future__ import annotations
@@ -49,8 +50,8 @@ class WatchedParameter:
     """A parameter of an optimizer that has stepped.
 
     Attributes:
-        key: its shape, and how many of that shape came before it. An app builds its model anew for
-            each message, and this key is what stays.
+        key: the parameter's shape, and how many parameters of that shape came before it. An app
+            builds its model anew for each message, and this key is what stays.
         tensor: the parameter.
         began_at_zero: whether all its values were 0 before its first step.
         steps: the steps in which it was not frozen.
@@ -68,11 +69,11 @@ class StepWatcher:
     """Follows the optimizers during one train message. A subclass acts on what it sees.
 
     Args:
-        channel: that of the message.
+        channel: the vote channel of the train message.
         request: the message's content, before the app gets it.
 
     Attributes:
-        channel: see above.
+        channel: the vote channel of the train message.
         request_arrays: the message's arrays of floats.
     """
 
@@ -84,13 +85,13 @@ class StepWatcher:
         self._parameters: dict[Tensor, WatchedParameter] = {}
 
     def handle_new_parameters(self, parameters: Sequence[WatchedParameter]) -> None:
-        """Is called before a step, with those of its parameters that were in none before."""
+        """Is called before a step, with the optimizer's parameters that were in no earlier step."""
 
     def prepare_step(self, parameters: Sequence[WatchedParameter]) -> None:
         """Is called before a step, with its optimizer's parameters."""
 
     def handle_step(self, parameters: tuple[WatchedParameter, ...]) -> None:
-        """Is called right after a step, with those of its parameters that are not frozen."""
+        """Is called right after a step, with the optimizer's parameters that are not frozen."""
 
     def list_trained_parameters(self) -> list[WatchedParameter]:
         """Return the parameters that were in a step, in the order of their appearance."""
@@ -98,7 +99,7 @@ class StepWatcher:
 
     @contextmanager
     def watch_steps(self) -> Iterator[None]:
-        """Get the message's steps within the block, if `report_all_steps` is active."""
+        """Watch the optimizers' steps within the block, if `report_all_steps` is active."""
         _watchers[self.channel] = self
         try:
             yield
@@ -120,7 +121,10 @@ class StepWatcher:
         self.prepare_step(parameters)
 
     def close_step(self, optimizer: Optimizer) -> None:
-        """Count a step, but not that of a wrapper or a subclass around a step that has counted."""
+        """Count an optimizer's step, after the step.
+
+        If a wrapper or a subclass steps around an inner step, only the inner step counts.
+        """
         trained = []
         for parameter in self._list_watched(optimizer):
             # Master weights get their `grad` by assignment, and need not require one.

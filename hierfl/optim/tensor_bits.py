@@ -1,6 +1,6 @@
 """Turns tensors into payloads and back on their own device; only bits and scales reach the host.
 
-The formats are those of `hierfl.numerics.signs` and `hierfl.codecs.tensor_signs`. The coroutines
+The formats are defined by `hierfl.numerics.signs` and `hierfl.codecs.tensor_signs`. The coroutines
 are for `joint_copies.run_together`.
 """
 
@@ -40,7 +40,7 @@ class LoadedPayload(NamedTuple):
 
     Attributes:
         tensors: the packed signs; then a matrix's scales of rows and of columns, or any mask.
-        scale: that of a tensor which is no matrix; else None.
+        scale: the single scale of a tensor that is no matrix; None for a matrix.
     """
 
     tensors: list[Tensor]
@@ -199,7 +199,7 @@ def decode_into(codec: TensorSignsCodec, payload: LoadedPayload, target: Tensor)
 
 
 def _sum_bit_patterns(tensor: Tensor) -> Tensor:
-    # Unlike those of floats, the sums of their bit patterns do not depend on the order.
+    # Unlike sums of floats, the sums of their bit patterns do not depend on the order.
     blocks = view_as_real(tensor).reshape(-1).split(CHECKSUM_BLOCK_VALUES)  # type: ignore[no-untyped-call]
     return torch.stack([block.float().view(torch.int32).sum() for block in blocks])
 
@@ -218,7 +218,7 @@ def _sum_magnitudes(matrix: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _wrap_scales(scales: tuple[Vector, Vector]) -> list[Tensor]:
-    """Return the scales of a matrix's rows, [rows, 1], and those of its columns, [columns]."""
+    """Return the scales of a matrix's rows, [rows, 1], and the scales of its columns, [columns]."""
     return [torch.from_numpy(scales[0][:, None]), torch.from_numpy(scales[1])]
 
 

@@ -32,11 +32,12 @@ class TensorMemory:
     """What a node keeps for one parameter.
 
     Attributes:
-        number: distinguishes it from the message's other parameters.
-        residual: float32, the part of its gradients that no ballot has carried yet.
-        is_sparse: whether it has had a sparse gradient.
-        open_step: the `id` of the optimizer that has voted on it, until its step ends; else 0.
-        get_mean: a weak reference to the gradient that this vote has given it.
+        number: distinguishes the parameter from the message's other parameters.
+        residual: float32, the part of the parameter's gradients that no ballot has carried yet.
+        is_sparse: whether the parameter has had a sparse gradient.
+        open_step: the `id` of the optimizer that has voted on the parameter, until that optimizer's
+            step ends; else 0.
+        get_mean: a weak reference to the mean gradient that the vote has given the parameter.
     """
 
     number: int
@@ -57,7 +58,7 @@ class VoteDecision(NamedTuple):
     """The parent's answer to a ballot.
 
     Attributes:
-        payloads: one for each parameter; empty if no node has voted on it.
+        payloads: a payload for each parameter; empty if no node has voted on the parameter.
         share: the share of the round's nodes that take this step.
     """
 
@@ -68,8 +69,9 @@ class VoteDecision(NamedTuple):
 class MessageMemory:
     """Numbers the optimizers of one train message, and keeps their residuals.
 
-    An optimizer is known by its parameters, so a new one for each epoch goes on with the same vote.
-    Nothing outlasts the message, which a restarted node can therefore repeat.
+    An optimizer is known by its parameters, so an optimizer that is created anew for each epoch
+    goes on with the same vote. Nothing outlasts the message, which a restarted node can therefore
+    repeat.
     """
 
     def __init__(self) -> None:
@@ -124,11 +126,11 @@ def cast_ballot(
     """Vote on one step, and wait for the decision; None if the node has to step alone.
 
     Args:
-        channel: that of the train message.
+        channel: the vote channel of the train message.
         rule: `mean` or `majority`.
-        parameters: those of the optimizer.
-        encode: returns the payloads of the parameters with a gradient, given these, the node's
-            place and the optimizer's step.
+        parameters: the optimizer's parameters.
+        encode: returns the payloads of the parameters with a gradient, given these parameters, the
+            node's place and the optimizer's step.
         is_finite: whether the gradients are finite; if not, the node abstains.
 
     Raises:

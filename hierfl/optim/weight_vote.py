@@ -42,13 +42,15 @@ STATE_KEY = "hierfl.votes"
 
 @dataclass
 class TrainingFacts:
-    """What a node's last train message has shown. The keys are those of `WatchedParameter`.
+    """What a node has learnt about the app's training from its last train message.
+
+    The keys of `names` and `last_steps` are values of `WatchedParameter.key`.
 
     Attributes:
-        weight: that of the reply, as the strategy counts it.
+        weight: the weight of the reply, as the strategy counts it.
         names: for each parameter that the reply held, its name there.
-        last_steps: for each of these, the last step that trained it. Steps count from 1, and only
-            if they train any of these parameters.
+        last_steps: for each parameter in `names`, the last step that trained it. Steps count from
+            1, and only if they train any of these parameters.
     """
 
     weight: float = 1.0
@@ -70,7 +72,7 @@ class TrainingFacts:
 def vote_on_weights(
     votes: int, message: Message, context: Context, call_next: ClientAppHandler
 ) -> Message:
-    """A Flower mod: let the app answer a message, with so many votes if it trains.
+    """A Flower mod: let the app answer a message, with several votes if the app trains.
 
     It needs `report_all_steps`, and uncompressed arrays. The app does not see `STATE_KEY`.
 
@@ -102,7 +104,7 @@ class _VotingTensor:
     """A parameter that votes, at a `position` among the message's arrays.
 
     A decision waits, with its ballot, until the parameter's own optimizer has stepped. At any other
-    time, a graph may still need the weights, as that of a GAN's generator does.
+    time, a graph may still need the weights, as the graph of a GAN's generator does.
     """
 
     parameter: WatchedParameter
@@ -160,23 +162,23 @@ class _UndoCheck:
         self._has_moved = False
 
     def note_before(self, tensors: list[Tensor]) -> None:
-        """Note the weights before such a step; the last two tensors stand for all."""
+        """Note the weights before a step with a vote; the last two tensors stand for all."""
         self._tensors = tensors[-2:]
         self._checksum = tensor_bits.compute_checksum(self._tensors)
 
     def note_after(self) -> None:
-        """Note whether the step and the vote have changed them."""
+        """Note whether the step and the vote have changed the noted weights."""
         self._has_moved = tensor_bits.compute_checksum(self._tensors) != self._checksum
 
     def compare_weights(self) -> None:
-        """Set `has_found_one` if, before the next step, they are back."""
+        """Set `has_found_one` if, before the next step, the weights have their noted values."""
         if self._has_moved:
             self._has_moved = False
             self.has_found_one |= tensor_bits.compute_checksum(self._tensors) == self._checksum
 
 
 class WeightVoter(StepWatcher):
-    """Votes during one train message, at the times that the facts of the last one suggest.
+    """Votes during one train message, after the steps that the last message's facts suggest.
 
     A node that will not vote leaves at once, so that nobody waits for it.
     """
@@ -333,7 +335,7 @@ class WeightVoter(StepWatcher):
         return pb.Ballot(optimizer=ballot)
 
     def _describe_arrays(self, ballot: pb.OptimizerBallot) -> None:
-        """List all arrays, so that a position means the same at nodes that train other ones."""
+        """List all arrays, so that a position means the same at nodes that train other arrays."""
         arrays = self.request_arrays
         labels = tuple(f"{array.record}[{array.name!r}]" for array in arrays)
         ballot.rule = RULE

@@ -32,11 +32,12 @@ class SampleBlock(NamedTuple):
 
 
 def cut_into_blocks(samples: SampleSet, groups: np.ndarray | None) -> list[SampleBlock]:
-    """Return blocks of whole groups or, if these are few, of their consecutive samples.
+    """Cut samples into blocks of whole groups or, with few groups, of consecutive samples.
 
     Args:
         samples: n held-out samples.
-        groups: the group of each, int64 [n], and of any that `drop_last` has taken; None: unknown.
+        groups: the group of each sample, int64 [n], and of any samples that `drop_last` has taken;
+            None: unknown.
     """
     groups = np.zeros(len(samples)) if groups is None else groups[: len(samples)]
     _, numbers, sizes = np.unique(groups, return_inverse=True, return_counts=True)

@@ -1,4 +1,9 @@
-"""Trains a device's alternatives to the common model, and chooses one of the three."""
+"""Lets a device choose among the common model, an adapted model, and a model trained alone.
+
+The common model of a federation is not the best model for every device. So after the run, a device
+adapts the common model to its own samples, trains another model on these samples alone, and
+compares the three models on its held-out samples.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +72,7 @@ class ChosenModel:
 
 
 class CandidateTrainer:
-    """Adapts the common model to one device, trains one alone, and compares the three.
+    """Adapts the common model to a device, trains a model alone, and compares all three.
 
     Args:
         config: the configuration.
@@ -111,7 +116,7 @@ class CandidateTrainer:
         self._model = build_model_like(config.model_copy(update={"personal": ()}), trainer)
 
     def choose_model(self) -> ChosenModel:
-        """Do the training, and return the choice. Call this once.
+        """Train the candidate models, and return the chosen model. Call this method once.
 
         Raises:
             UserCodeError: if the user's code fails.
@@ -156,7 +161,10 @@ class CandidateTrainer:
         return ChosenModel(kind, model, guarded, sums)
 
     def _measure_false_alarms(self, stages: Mapping[str, TrainingStages]) -> ChosenModel:
-        """Keep the common model: one with a lower error may merely copy its inputs, faults too."""
+        """Keep the common model of an anomaly detector, and measure its false alarms.
+
+        A model with a lower reconstruction error may merely copy its inputs, including faults.
+        """
         totals = {
             name: EvaluationSums(score_best_stage(model_stages).add_blocks(), math.nan)
             for name, model_stages in stages.items()

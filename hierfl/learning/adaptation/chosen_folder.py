@@ -25,7 +25,9 @@ def save_chosen_model(
     chosen: ChosenModel,
     name: str,
 ) -> None:
-    """Write the chosen model with the device's figures and, unless it is that, the common model.
+    """Write a device's chosen model and its figures to a model folder.
+
+    If the device has chosen another model than the common model, a subfolder gets the common model.
 
     Args:
         folder: the model folder, which is replaced as a whole.

@@ -20,7 +20,7 @@ MIN_BLOCKS = 3
 """With fewer blocks, no difference counts."""
 
 SIGNIFICANCE = 0.05
-"""The probability with which one test takes a model for better that is not."""
+"""The probability with which one test wrongly finds a model to be better."""
 
 NamedSums = Mapping[str, Float64]
 
@@ -66,7 +66,7 @@ TrainingStages = Sequence[BlockSums]
 
 
 def find_best_stage(stages: TrainingStages, without_fold: int = -1) -> int:
-    """Return the position of the stage with the lowest loss; of equal ones, the last."""
+    """Return the position of the training stage with the lowest loss; in a tie, the last stage."""
     kept = stages[0].folds != without_fold
     losses = np.array([stage.arrays["loss"][kept].sum() for stage in reversed(stages)])
     return len(stages) - 1 - int(np.where(np.isnan(losses), np.inf, losses).argmin())
@@ -89,7 +89,7 @@ class ModelJudge:
     Attributes:
         compute: returns the metrics for sums.
         metric: the metric that users read.
-        higher_is_better: whether its higher values are better.
+        higher_is_better: whether higher values of `metric` are better.
     """
 
     compute: Callable[[NamedSums], Mapping[str, float]]
@@ -104,8 +104,8 @@ class ModelJudge:
     def choose_model(self, models: Mapping[str, TrainingStages]) -> str:
         """Return the first model's name, unless a later one is clearly better than the choice.
 
-        The loss can show this too, with fewer samples than an accuracy needs, unless the metric
-        gets worse.
+        A clearly lower loss also counts as better, unless the metric gets worse: the loss shows a
+        difference with fewer samples than an accuracy needs.
         """
         chosen, *others = models
         if len(models[chosen][0]) < MIN_BLOCKS:
@@ -142,7 +142,7 @@ class ModelJudge:
         return gains[0], compute_t_quantile(count - 1) * errors
 
     def _rate_subsets(self, sums: BlockSums) -> Float64:
-        """Return `_rate` of all k blocks, and then of all but one in turn, [1 + k, 2]."""
+        """Return `_rate` of all k blocks, and then without each block in turn, [1 + k, 2]."""
         total = sums.add_blocks()
         blocks = map(sums.get_block, range(len(sums)))
         subsets = (

@@ -58,7 +58,7 @@ def train_locally(
         trainer: the samples, and a model without personal parameters.
         steps: the number of gradients, apart from those that choose the learning rate.
         rng: draws the minibatches.
-        on_step: called after each of these steps.
+        on_step: called after each of the `steps`.
 
     Yields:
         The number of steps so far: ..., a quarter, half and all of `steps`. Few samples are overfit

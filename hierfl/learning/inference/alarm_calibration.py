@@ -98,7 +98,7 @@ class AlarmCalibration:
 
 
 def calibrate_device(trainer: DeviceTrainer, false_alarms: float | None) -> AlarmCalibration:
-    """Return `calibrate_alarms` for a device's model and samples."""
+    """Fit the anomaly score and threshold to a device's samples; see `calibrate_alarms`."""
     held_out = [trainer.held_out] if trainer.held_out else []
     return calibrate_alarms(
         trainer.task, trainer.model, [trainer.samples], held_out, false_alarms, trainer.sample_log
@@ -119,9 +119,10 @@ def calibrate_alarms(
         task: the task. Pictures, and tasks with their own `scores`, get only a threshold.
         model: the trained model.
         trained: the training samples of one or more devices, prepared for the model.
-        held_out: their held-out samples; without any, the training samples stand in.
+        held_out: the held-out samples of the same devices; without any, the training samples stand
+            in.
         false_alarms: the share of normal samples that may raise the alarm; None: the score is the
-            task's, and the threshold that of `compute_anomaly_threshold`.
+            task's, and the threshold comes from `compute_anomaly_threshold`.
         log: all samples by time. If its readings wander, it gives the score and the threshold.
     """
     if false_alarms is None:
@@ -179,7 +180,7 @@ def _describe_drift(alarms: int, count: int, false_alarms: float) -> str:
 def _drop_wild_samples(parts: Sequence[SampleSet], size: int) -> list[SampleSet]:
     """Return each part without its wild samples; a sample has `size` values.
 
-    Samples are judged together with those of all parts, in random portions that fit the memory.
+    The samples of all parts are judged together, in random portions that fit the memory.
     """
     count = math.ceil(sum(map(len, parts)) * size / MAX_FITTED_VALUES)
     generator = torch.Generator().manual_seed(0)

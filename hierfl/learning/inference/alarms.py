@@ -15,17 +15,23 @@ if TYPE_CHECKING:  # the code for tables is imported only where tables are read
 
 
 RECONSTRUCTION_WEIGHT = 0.25
-"""The error's share of the score. More helps with curved relations, and hides other faults."""
+"""The reconstruction error's share of the anomaly score.
+
+A larger share helps with curved relations between the inputs, and hides other faults.
+"""
 
 MIN_VARIANCE = 1e-3
-"""Is added to variances, as a share of the inputs' own, so that exact relations can be inverted."""
+"""Is added to variances, as a share of the inputs' variance, to keep a covariance invertible."""
 
 ROUNDING_MARGIN = 1e-4
 """Raises a threshold by this share: a repeated row must not exceed it by a rounding error."""
 
 
 def count_needed_samples(false_alarms: float) -> int:
-    """Return the smallest n for which a new score is the highest of n + 1 at most so often.
+    """Return how many normal samples a threshold needs for a share `false_alarms` of alarms.
+
+    This is the smallest n for which a new score is the highest of n + 1 scores with a probability
+    of at most `false_alarms`.
 
     >>> count_needed_samples(0.01)
     99
@@ -40,8 +46,8 @@ def choose_threshold(scores: Array, false_alarms: float) -> float:
     distribution. Smaller shares than 1 / (n + 1) assume that the scores have an exponential tail.
 
     Args:
-        scores: those of normal samples that were not trained on, [n], n > 0.
-        false_alarms: between 0 and 1.
+        scores: the anomaly scores of normal samples that were not trained on, [n], n > 0.
+        false_alarms: the share of normal samples that may raise the alarm, between 0 and 1.
     """
     threshold = float(np.quantile(scores, 1 - false_alarms, method="weibull"))
     count = len(scores)

@@ -36,7 +36,8 @@ class AnomalyScorer:
         whitening: W with W Wᵀ = the inverse covariance, [f, f]; only its diagonal, [f], for more
             than `MAX_CORRELATED_FEATURES`.
         usual_error: the mean squared reconstruction error, a scalar > 0.
-        recent_past: if readings wander, `score_batch` needs rows that have gone through this.
+        recent_past: if readings wander, the object that removes their recent levels; `score_batch`
+            then needs rows without these levels.
     """
 
     mean: torch.Tensor
@@ -46,7 +47,7 @@ class AnomalyScorer:
 
     @classmethod
     def fit(cls, rows: torch.Tensor, mean_error: float) -> AnomalyScorer:
-        """Return the scorer for normal rows [n, f], which a model reconstructs with this error."""
+        """Return the scorer for normal rows [n, f], given the model's usual error on them."""
         count, features = rows.shape
         variance, mean = torch.var_mean(rows.double(), 0, correction=0)
         variance = variance.where(variance > 0, 1.0)

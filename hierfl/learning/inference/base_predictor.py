@@ -230,7 +230,7 @@ class BasePredictor(ABC):
 
         Args:
             is_missing: the cells without a value before any is filled in, bool [n, f].
-            names: the names of its columns.
+            names: the names of the f columns.
             series: the index of the rows.
             source: what the warnings name.
         """
@@ -384,7 +384,7 @@ class BasePredictor(ABC):
         return np.where(is_silent, IN_LONG_GAP, previous_rows)
 
     def _warn_of_new_gaps(self, source: str, rows: Array) -> None:
-        """Name each column once that gets the mean, unless the model expects that."""
+        """Warn once of each column whose gaps get the mean, unless the model expects gaps there."""
         if not self.csv_settings.fills_with_mean:
             return
         incomplete = find_incomplete_columns(self.columns, rows)
@@ -449,7 +449,7 @@ def _cells_to_strings(cells: Iterable[Any]) -> list[str]:
 
 
 def _fill_incomplete_rows(values: Array, is_complete: Array) -> Array:
-    """Return values for all rows; those of rows that are not whole are missing: NaN or None."""
+    """Return a value for each row; incomplete rows get a missing value, NaN or None."""
     if is_complete.all() and len(is_complete):
         return values
     is_float = values.dtype.kind == "f"

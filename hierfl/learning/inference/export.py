@@ -313,11 +313,11 @@ def _write_onnx_graph(
 
     Args:
         module: the model.
-        example: its inputs by name, in their order.
+        example: example inputs of the model by name, in their order.
         destination: the file.
-        outputs: the names of its outputs.
+        outputs: the names of the model's outputs.
         description: becomes the graph's metadata and documentation string.
-        dynamic_axes: the names of other such dimensions, by input and axis.
+        dynamic_axes: the names of further dimensions that can have any size, by input and axis.
     """
     sizes = tuple({0: "batch", **dynamic_axes.get(name, {})} for name in example)
     inputs = tuple(example.values())

@@ -50,7 +50,7 @@ class TensorDescription:
             none.
         mean: the mean of each feature or channel, in the unit of the data; empty if the tensor is
             in that unit itself. The tensor holds (value - mean) / std.
-        std: the standard deviations, like `mean`; never 0.
+        std: the standard deviation of each feature or channel, never 0; empty if `mean` is empty.
     """
 
     text: str

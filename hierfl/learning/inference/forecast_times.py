@@ -71,7 +71,11 @@ def list_forecast_times(
 
 
 def _choose_step(times: Array, previous_rows: Array, trained_step_s: float | None) -> float | None:
-    """Return the model's step, which is from more rows, unless these clearly have another."""
+    """Return the time step in seconds with which the times of forecasts are computed.
+
+    The step of the training data is preferred, since it was measured on more rows. The step of the
+    new rows is taken if it clearly differs, or if the step of the training data is unknown.
+    """
     steps = (times - times[previous_rows])[previous_rows >= 0]
     step_s = measure_time_step(np.cumsum(np.append(0, steps[np.isfinite(steps)])))
     if trained_step_s and (not step_s or abs(step_s / trained_step_s - 1) < MAX_STEP_DIFFERENCE):
@@ -92,7 +96,7 @@ def _measure_leads(times: Array, step_s: float, horizon: int) -> Array:
 
 
 def _add_months(days: Array, count: int) -> Array:
-    """Return the same days of later months; if all are the last of their months, the last ones."""
+    """Return the dates `count` months later; if all dates end a month, so do the results."""
     months = days.astype("datetime64[M]")
     last_days: Array = (months + count + 1).astype("datetime64[D]") - 1
     if ((days + 1).astype("datetime64[M]") != months).all():

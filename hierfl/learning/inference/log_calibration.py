@@ -58,7 +58,10 @@ class LogCalibrator:
         return replace(past, spread=np.where(spread > 0, spread, 1.0))
 
     def fit(self, log: SampleLog, past: RecentPast | None) -> tuple[AnomalyScorer, Array]:
-        """Return a log's scorer, and the scores that it gives when fitted to other blocks, [k]."""
+        """Return the scorer that is fitted to a log, and the log's cross-validated scores, [k].
+
+        Each block of the log is scored by a scorer that was fitted to other blocks.
+        """
         log = log.select(~find_wild_samples(log.inputs))
         inputs, averages = _remove_levels(log, past)
         folds = np.arange(len(inputs)) * BLOCKS // len(inputs) % FOLDS

@@ -44,7 +44,7 @@ def save_device_model(
         trainer: the device's trainer, which holds the model.
         rounds: the number of rounds that the model has been trained for.
         run_info: further keys of `model.json`.
-        name: the device's name; by default, the folder's without its suffix.
+        name: the device's name; by default, the folder's name without its suffix.
 
     Raises:
         HierflError: if the folder cannot be written; an existing folder is then unchanged.

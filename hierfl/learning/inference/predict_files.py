@@ -84,7 +84,7 @@ def get_table_settings(run: SavedModel) -> Csv:
 
 
 def load_predictor(run: SavedModel) -> TorchPredictor:
-    """Return a model's predictor with its threshold; the model's files are not read after this."""
+    """Return a model's predictor with its threshold; the model's files are not read again."""
     run.predictor.threshold = run.alarms.threshold
     return run.predictor
 

@@ -52,7 +52,7 @@ class TorchPredictor(BasePredictor):
 
     Args:
         module: the model, in evaluation mode.
-        task: its task.
+        task: the model's task.
         config: the run's configuration, or the part that a model folder stores.
         facts: the facts about the training data.
 

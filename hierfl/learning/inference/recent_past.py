@@ -38,11 +38,11 @@ class RecentPast:
         offset: the model's scaling is (raw - offset) / scale.
         scale: see `offset`.
         low: the lowest trained values.
-        centre: their medians.
-        high: the highest.
+        centre: the medians of the trained values.
+        high: the highest trained values.
         spread: the usual size of `measure_deviations`, > 0.
         mean: the mean of `average_deviations`.
-        whitening: W with W Wᵀ = their inverse covariance, [f, f].
+        whitening: W with W Wᵀ = the inverse covariance of `average_deviations`, [f, f].
     """
 
     rows: int
@@ -101,7 +101,7 @@ class RecentPast:
     def average_deviations(self, deviations: Array, previous: Array) -> Array:
         """Return the mean of the latest rows, [n, f], which shows a small shift despite noise.
 
-        The most unusual of them is left out, so that a spike raises only its own alarm.
+        The most unusual of these rows is left out, so that a spike raises only its own alarm.
         """
         padded = np.vstack([deviations, np.zeros_like(self.centre)])  # for the index -1
         sizes = np.square(padded / self.spread).sum(1)
@@ -126,7 +126,7 @@ class RecentPast:
 
         Args:
             inputs: raw rows, float64 [n, f]; NaN stands for the mean.
-            previous: see the module.
+            previous: the index of each row's predecessor in its series, [n]; -1: it has none.
             score_array: scores single raw rows, whose levels are moved to the centre first.
             names: the inputs' names.
         """

@@ -63,13 +63,14 @@ class SavedModel:
     """A trained model on disk, as `load_model` returns it, ready for predictions.
 
     Attributes:
-        folder: the folder of its run, or a model folder.
+        folder: the folder of the model's run, or a model folder.
         config: the run's configuration; for a model folder, the part that the model needs.
-        task: its task.
+        task: the model's task.
         facts: the facts about all nodes' data.
         file: the name of the file with the weights.
         device: the device whose model was asked for, if any.
-        omits_alarms: whether it is without the score and threshold that are fitted to raw rows.
+        omits_alarms: whether the model goes without the anomaly score and the threshold, which are
+            fitted to raw rows.
     """
 
     folder: Path
@@ -172,10 +173,10 @@ class SavedModel:
         Its parameters are not parts of one vector, which other libraries refuse to save.
 
         Args:
-            standardizes: whether it takes inputs as they are in the data, such as bytes from 0 to
-                255; with `data.encoder`, it has this network inside, see `ModelWithEncoder`; for
-                sound it takes waveforms, see `WaveformModel`. By
-                default, inputs must be standardized first if the run has done so; see `standard`.
+            standardizes: whether the module takes inputs as they are in the data, such as bytes
+                from 0 to 255; with `data.encoder`, it has this network inside, see
+                `ModelWithEncoder`; for sound it takes waveforms, see `WaveformModel`. By default,
+                inputs must be standardized first if the run has done so; see `standard`.
 
         Raises:
             ConfigError: if the file is missing or does not match the model, or if only devices have

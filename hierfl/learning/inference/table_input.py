@@ -54,7 +54,7 @@ _STDIN_NAME = Path("standard input")
 
 
 class TableInput:
-    """Reads the rows of new tables in blocks; those of long tables are put on their grid first.
+    """Reads the rows of new tables in blocks; a long table's readings are first put on a grid.
 
     Args:
         settings: the settings of the reader, whose features are the model's columns.
@@ -78,7 +78,7 @@ class TableInput:
     def read_blocks(self, paths: Sequence[Path]) -> Iterator[CsvRowBlock]:
         """Yield the rows of files and folders, as they are now.
 
-        The readings in each folder make one long table, and so do those of all named files.
+        The readings in each folder make one long table, and so do the readings in all named files.
         """
         self._warn_about_unused_files(paths)
         if self._grid is not None:
@@ -202,7 +202,7 @@ class TableInput:
             self._finished_files.add(path)
 
     def _read_appended_rows(self, path: Path, size: int) -> Iterator[CsvRowBlock]:
-        """Yield a text file's new rows; one that was replaced is read from its start."""
+        """Yield a text file's new rows; a file that was replaced is read from its start."""
         with path.open("rb") as stream:
             if path in self._growing_files:
                 if (yield from self._continue_reading(path, stream)):
@@ -257,7 +257,7 @@ class TableInput:
         return select_reading_columns(file, self._settings.long)
 
     def _divert_long_table_blocks(self, blocks: Iterable[CsvRowBlock]) -> Iterable[CsvRowBlock]:
-        """Return the blocks of an ordinary table; add those of a long table to the grid."""
+        """Return the blocks of an ordinary table; add the blocks of a long table to the grid."""
         if self._grid is None:
             return blocks
         try:

@@ -66,8 +66,8 @@ def build_model(
 
     Args:
         spec: a built-in model, or `module:function`; with options, `{name: {option: value}}`. A
-            function receives those of `shape`, `classes`, `outputs`, `facts` and `seed` that are
-            among its parameters.
+            function receives each of the arguments `shape`, `classes`, `outputs`, `facts` and
+            `seed` that is among its parameters.
         shapes: the shapes of inputs and outputs.
         facts: the facts about the data.
         seed: the seed of the initial weights; global random states do not change.
@@ -212,9 +212,10 @@ def _build_builtin_model(name: str, options: dict[str, Any], shapes: ModelShapes
 
 @contextmanager
 def _undo_trial_pass(module: nn.Module, shapes: ModelShapes, facts: Facts) -> Iterator[None]:
-    """Undo what a pass changes, except in the layers that create or initialize their tensors in it.
+    """Undo a forward pass's changes, except in layers that create or initialize tensors then.
 
-    Those of PyTorch take only shapes from their inputs; others are noted in `zero_initialized`.
+    PyTorch's own lazy layers take only shapes from their inputs. Other layers may use the values of
+    the inputs, which are zeros, so their tensors are noted in `zero_initialized`.
     """
     before = _list_tensor_shapes(module)
     snapshot = StateSnapshot({"": module})
@@ -276,7 +277,8 @@ def _check_forward_pass(
 ) -> None:
     """Run one forward pass: it checks the shapes, and initializes lazy parameters.
 
-    Zeros can be the padding of sequences, and some models fail on empty ones. Ones are then tried.
+    Zeros can be the padding of sequences, and some models fail on empty sequences. Inputs that are
+    all 1 are then tried.
     """
     if shapes.shape is None:
         return

@@ -1,7 +1,10 @@
 """Finds the random values that a user's code draws once, in its first pass.
 
-A trial has the same seed on all nodes, and a step has not. If a random projection were undone with
-the rest of a trial, each device would draw another one.
+Before a run, hierfl tries the user's model in a trial pass, and undoes what that pass has changed.
+But some code draws a constant in its first pass, such as a random projection. A trial has the same
+seed on all nodes, and a training step has not. If the projection were undone with the rest of the
+trial, each device would draw another projection in its first step. So such values are found, and
+kept.
 """
 
 from __future__ import annotations
@@ -20,13 +23,17 @@ def find_drawn_constants(
     run_pass: Callable[[int], object],
     preserve: Callable[[], AbstractContextManager[None]],
 ) -> set[str]:
-    """Return what a first pass has set by the seed alone, with the flags of the same objects.
+    """Return the names of the values that a first pass has drawn from the seed alone.
+
+    Such a value stays the same in a second pass, changes with the seed, and does not depend on the
+    batch. The result includes what else the pass has set once in the same objects, such as a flag
+    that says that the value has been drawn.
 
     Args:
-        snapshot: the state before that pass, which had batch 0.
-        selects: tells the names that may be undone.
+        snapshot: the state before the first pass, which had batch 0.
+        selects: returns whether the change with a given name may be undone.
         run_pass: runs a pass on batch 0 or 1.
-        preserve: undoes a further pass.
+        preserve: returns a context that undoes the changes of a further pass.
     """
 
     def repeat_pass(batch: int, is_first: bool) -> dict[str, object]:

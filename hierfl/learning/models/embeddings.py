@@ -198,7 +198,7 @@ def embed_samples(
     Args:
         config: the configuration, with an encoder.
         source: the samples as they were loaded.
-        samples: the same after `data.transforms`.
+        samples: the samples of `source` after `data.transforms`.
         model_facts: the facts of a trained model that is to be applied; then nothing is cached.
             None: the samples are for training.
 

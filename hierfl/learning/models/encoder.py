@@ -154,7 +154,7 @@ class ModelWithEncoder(nn.Module):
         self._column_order = [*map([*vectors, *others].index, facts.columns)]
 
     def forward(self, *inputs: torch.Tensor) -> Any:
-        """Return the model's outputs for inputs like those of `example_inputs`."""
+        """Return the model's outputs for inputs that have the form of `example_inputs`."""
         step = len(self._input_keys) or 1
         vectors = []
         for start in range(0, len(self.dynamic_axes), step):

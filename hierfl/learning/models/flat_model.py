@@ -59,7 +59,8 @@ class FlatModel:
         layout: the names and shapes of the trainable parameters, in the module's order; d values.
         weights: the parameters on the host, float32 [d]; see `enter`.
         device: the compute device (CPU or GPU) of the module.
-        threads: the CPU threads for gradients and evaluations; None: those of the process.
+        threads: the CPU threads for gradients and evaluations; None: the process's own number of
+            threads.
         parameters: the parameters on the compute device, float32 [d]; on a CPU, `weights` itself.
         steepness: the estimate of `hierfl.algorithms.schedule.estimate_steepness` for the initial
             weights.
@@ -68,7 +69,7 @@ class FlatModel:
         personal_layout: the parameters that each device trains alone; p values.
         changed_by_evaluation: the parameters and buffers that a user's metrics have changed.
         errors_in_evaluation_mode: the classes of the errors after which a user's loss was
-            evaluated in training mode, without those of a detector.
+            evaluated in training mode, except the errors of an object detector.
         summed_batch_results: the sums of a user's metrics that are a Metric's results for batches.
 
     Raises:
@@ -148,11 +149,11 @@ class FlatModel:
         self.weights = weights
 
     def copy_weights(self) -> Float32Array:
-        """Return a copy of `weights` for `use`, aligned as they are: rounding can depend on it."""
+        """Return a copy of `weights` for `use`, equally aligned: alignment can affect rounding."""
         return torch.from_numpy(self.weights).clone().numpy()
 
     def enter(self) -> None:
-        """Copy `weights` to the GPU, if the module is on one. Call this before using it."""
+        """Copy `weights` to the GPU, if the module is on one. Call this before using the module."""
         self._rebind_if_moved()
         if self.parameters is not self.weights:
             torch.as_tensor(self.parameters).copy_(torch.from_numpy(self.weights))
@@ -221,7 +222,7 @@ class FlatModel:
         values = [*map(_convert_like, parts.values(), buffers)]
         values = copy_together(values, [buffer.device for buffer in buffers])
         for buffer, value in zip(buffers, values, strict=True):
-            # A file cannot store tensors that share their memory, as those of one copy do.
+            # A file cannot store tensors that share their memory, as the parts of a joint copy do.
             buffer.data = value if value.is_cpu else value.clone()
 
     def personal(self) -> Float32Array:

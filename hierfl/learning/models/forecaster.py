@@ -21,8 +21,10 @@ PENALTY_SAMPLES = 20.0
 much worse than by its last value."""
 
 RESTING_PENALTY_SAMPLES = 5.0
-"""Takes its place with `min_step`. A target starts again rarely, as on Monday mornings, and the
-full penalty outweighs these few samples. With less, a random walk that pauses is forecast worse."""
+"""Replaces `PENALTY_SAMPLES` in a model with `min_step`.
+
+A resting target starts again rarely, as on Monday mornings, and the full penalty outweighs these
+few samples. With a still smaller penalty, a random walk that pauses is forecast worse."""
 
 _MIN_STEP = 1e-7
 """Keeps the scale of a constant window above 0."""
@@ -164,7 +166,7 @@ def _select_columns(windows: torch.Tensor, positions: tuple[int, ...]) -> torch.
 
 
 def _divide_by_mean_size(values: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return values [k, steps, f] divided by their mean absolute value, and that, [k, f]."""
+    """Return values [k, steps, f] divided by their mean absolute value, and that mean, [k, f]."""
     size = values.abs().mean(1).clamp(min=_MIN_STEP)
     return values / size[:, None], size
 

@@ -39,15 +39,15 @@ class ConversionError(Exception):
 
 @dataclass(frozen=True)
 class ValueMap:
-    """Relates the inputs or outputs of a new network to those of a former one.
+    """Relates a new network's inputs or outputs to a former network's inputs or outputs.
 
     For each new value i that has a source: former[sources[i]] = factor[i] * new[i] + offset[i].
 
     Attributes:
         sources: the position of each new value among the flattened former values, or
             `ABSENT_COLUMN`; int64, in the shape of one new input or output.
-        factor: float64, like `sources`.
-        offset: float64, like `sources`.
+        factor: the factor of each new value; float64, in the shape of `sources`.
+        offset: the offset of each new value; float64, in the shape of `sources`.
         former_shape: the shape of one former input or output.
     """
 
@@ -281,7 +281,7 @@ def _check_tensors(tensors: dict[str, torch.Tensor], new: nn.Module) -> None:
 def _check_outputs(
     expected: torch.Tensor, actual: torch.Tensor, outputs: ValueMap | None, are_classes: bool
 ) -> None:
-    """Check that the converted network's outputs are those of the former network."""
+    """Check that the converted network gives the same outputs as the former network."""
     if outputs is not None and not outputs.is_identity:
         known = outputs.is_known.flatten()
         if not known.any():

@@ -31,7 +31,7 @@ COMPLETE_REVISION_FILE = ".hierfl-revision"
 """The file in a network's cache folder that names the revision of which all files are there.
 
 Other libraries download only the files that they read into the same cache. The hash of such a part
-would differ from that of other machines.
+would differ from the hash of the whole network on other machines.
 """
 
 PORTABLE_FOLDER_NAME = "pretrained-encoder"

@@ -143,7 +143,7 @@ class StateSnapshot:
     Args:
         roots: the objects by their names; a model's is "".
         copied_bytes: how much of the large tensors can be restored; unless 0, all buffers can.
-        skips: tells the modules and tensors that are left out.
+        skips: returns whether a module or a tensor is left out.
     """
 
     def __init__(
@@ -174,7 +174,10 @@ class StateSnapshot:
                     record.copy = _read_bytes(record.tensor)
 
     def add_checksums(self, prefixes_left_out: tuple[str, ...] = ()) -> None:
-        """Let a thorough comparison cover all values of the tensors, except by these names."""
+        """Store checksums of the tensors, so that a thorough comparison covers all their values.
+
+        Tensors whose names begin with one of `prefixes_left_out` get no checksum.
+        """
         for record in self._tensors:
             if record.copy is None and not record.name.startswith(prefixes_left_out):
                 record.checksum = _compute_checksum(record.tensor)
@@ -311,7 +314,10 @@ def preserve_state(
 
 
 def summarize_value(value: Any, depth: int = 8) -> object:
-    """Return something that is equal for values with equal contents, also after these change."""
+    """Return a summary of a value's present contents, which is equal for equal contents.
+
+    The summary stays as it is if the value changes later.
+    """
     if isinstance(value, torch.Tensor):
         return (value.shape, _compute_checksum(value)) if _is_dense(value) else None
     if isinstance(value, np.ndarray | np.generic):

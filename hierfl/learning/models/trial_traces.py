@@ -1,4 +1,6 @@
-"""Remembers the caches of the trial with zeros, only to describe a model to other nodes.
+"""Remembers the caches of a model's trial pass, only to describe the model to other nodes.
+
+A new model is tried once on inputs of zeros, and what that pass has cached is then undone.
 
 Releases up to 0.8.0 keep these caches, and would refuse a model that is described without them.
 """
@@ -20,7 +22,7 @@ _undone_buffers: WeakKeyDictionary[nn.Module, dict[str, torch.Tensor | None]] = 
 
 @contextmanager
 def record_undone_traces(module: nn.Module) -> Iterator[None]:
-    """Note the options and buffers that a block takes back."""
+    """Record the options and buffers that the block undoes, as they were before the block."""
     options = collect_model_options(module)
     buffers = {layer: dict(layer._buffers.items()) for layer in module.modules()}
     yield

@@ -121,10 +121,10 @@ def _select_state_dict(
 ) -> StateDict:
     """Find the model's `state_dict` in a loaded file, and rename its tensors to `model_names`.
 
-    Training scripts save the tensors below a key, beside those of the optimizer.
+    Training scripts save the tensors below a key, beside the optimizer's tensors.
 
     Raises:
-        ConfigError: if there are none, or if several models have the module's names.
+        ConfigError: if the file has no `state_dict`, or if several models have the module's names.
     """
     candidates = {
         place: _match_tensor_names(state, model_names)

@@ -46,7 +46,7 @@ def convert_signal_inputs(
     is_known = sources != ABSENT_COLUMN
     log_factor = torch.where(is_known, factor, 1).log()
     log_floor = tensors["log_floor"].double()
-    # A column that is gone counts as constant, so its log deviation is that of the floor.
+    # A column that is gone counts as constant, so only the floor makes up its log deviation.
     level_shifts = log_floor / 2
     level_shifts[sources[is_known]] = log_factor[is_known]
     count = (SIGNAL_MOMENTS + 2 + len(LAGS)) * len(log_floor)

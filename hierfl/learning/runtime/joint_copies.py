@@ -25,7 +25,7 @@ _Request = tuple[Sequence[Tensor], torch.device]
 
 
 def copy_to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Return `copy_together` for the host."""
+    """Return each tensor on the host, with as few copies as possible; see `copy_together`."""
     return copy_together(tensors, [HOST] * len(tensors))
 
 
@@ -35,8 +35,8 @@ def copy_together(tensors: Sequence[Tensor], devices: Sequence[torch.device]) ->
     A tensor that is there already is returned itself. The others may be views of one tensor.
 
     Args:
-        tensors: without a graph.
-        devices: one for each tensor, as the attribute `device` of a tensor gives it.
+        tensors: the tensors, which must have no autograd graph.
+        devices: the target device of each tensor, as the attribute `device` of a tensor gives it.
     """
     results = [*tensors]
     routes = defaultdict(list)
@@ -83,8 +83,8 @@ def request_copies(
 def run_together(coroutines: Iterable[Coroutine[Any, Any, ResultT]]) -> list[ResultT]:
     """Run each coroutine up to its `request_copies`, copy for all, and so on; return the results.
 
-    Work on the CPU never pauses. It ends before the next begins, and so needs the memory and the
-    cache for one tensor only. No event loop takes part.
+    A coroutine that works on the CPU never pauses. It ends before the next coroutine begins, and so
+    needs the memory and the cache for one tensor only. No event loop takes part.
     """
     results: list[Any] = []
     paused: list[tuple[int, Coroutine[Any, Any, ResultT], _Request]] = []

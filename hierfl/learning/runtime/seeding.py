@@ -63,7 +63,10 @@ def seeded_rng(seed: int, *, user_code: bool = False) -> Iterator[None]:
 
 
 class LazySeeding:
-    """Leaves the generators to other threads during evaluations, until one is seen to draw.
+    """Runs evaluations without seeding, until an evaluation is seen to draw random numbers.
+
+    A seeded block holds the global generators, so other threads must wait for it. An evaluation
+    that draws nothing can leave the generators to those threads.
 
     Args:
         is_enabled: False: evaluations always hold the generators.

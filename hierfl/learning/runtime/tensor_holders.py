@@ -1,4 +1,4 @@
-"""Finds the tensors that any object holds, and copies the object with others in their place."""
+"""Finds the tensors that any object holds, and copies the object with other tensors instead."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ class ObjectGraph:
 
     Args:
         root: the object.
-        is_leaf: tells the objects whose contents are left out, as those of tensors are.
+        is_leaf: returns whether an object's contents are left out. The contents of tensors are
+            always left out.
 
     Attributes:
         objects: the root and all that it holds, by `id`; without numbers and strings.

@@ -18,7 +18,10 @@ if TYPE_CHECKING:
     from torch import nn
 
 VALUES_PER_THREAD = 1 << 15
-"""`auto` takes at most a thread for this many values: waking one costs more than fewer save."""
+"""The number of values for which `threads: auto` takes at most one thread.
+
+With fewer values, waking a thread costs more time than the thread saves.
+"""
 
 
 def choose_threads(config: Config, name: str, max_auto: float = math.inf) -> int | None:
@@ -32,7 +35,7 @@ def count_useful_threads(
 ) -> int:
     """Return how many threads a model's parameters, also frozen ones, and a minibatch keep busy.
 
-    The minibatch is that of `device`; None: the smallest one.
+    The minibatch has the batch size of `device`; with None, the smallest batch size of any device.
     """
     algorithm = config.algorithm
     batch_size = algorithm.min_batch_size if device is None else algorithm.batch_size_of(device)
@@ -45,7 +48,7 @@ def count_node_cores(config: Config, name: str) -> int:
     """Return the share of this machine's cores for a device or the cloud.
 
     The processes of devices divide the cores. The cloud evaluates only now and then, so it gets as
-    many as one of them, and takes none away. Without a launcher's count, two nodes are on one
+    many cores as one device, and takes none away. Without a launcher's count, two nodes are on one
     machine if only loopback addresses lie between them.
     """
     if config.runtime == "memory":

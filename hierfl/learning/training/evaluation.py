@@ -88,8 +88,9 @@ _have_evaluation_loss: WeakSet[FlatModel] = WeakSet()
 def choose_evaluation_batch_size(batch_size: int) -> int:
     """Return the batch size for evaluation, given the batch size for training.
 
-    A gradient needs the outputs of all layers, an evaluation those of a few at a time. So a batch
-    can be four times as large with the same memory, which takes a third less CPU time.
+    A gradient needs the outputs of all layers, an evaluation only the outputs of a few layers at a
+    time. So a batch can be four times as large with the same memory, which takes a third less CPU
+    time.
     """
     return max(MIN_EVALUATION_BATCH_SIZE, 4 * batch_size)
 
@@ -335,7 +336,7 @@ class BatchEvaluator:
         return loss
 
     def _report_training_mode(self, error: Exception, is_detector: bool) -> None:
-        """Log why the loss needs training mode; a detector has no losses in the other one."""
+        """Log why the loss needs training mode; a detector has no losses in evaluation mode."""
         line = f"the loss is computed in training mode, after {summarize_error(error)}"
         warn_once(log.info if is_detector else log.warning, line)
         if not is_detector:
@@ -402,7 +403,7 @@ def enter_evaluation(
 
 
 def _iter_scored_batches(task: Task, samples: SampleSet, size: int) -> Iterator[Batch]:
-    """Yield all samples in order; those of a reconstruction say which values are made up."""
+    """Yield all samples in order; a reconstruction's batches say which values are made up."""
     # A user's `metrics` expects the batches of training.
     scores_inputs = type(task).metrics is Reconstruction.metrics
     batches = samples.iter_batches(size)

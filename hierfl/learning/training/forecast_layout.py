@@ -21,7 +21,7 @@ def find_forecast_layout(
         config: the configuration of a regression.
         facts: the summary of all nodes' data.
         target_mean: what the task subtracts from the targets, [targets] or a scalar.
-        target_deviation: what it divides them by, likewise.
+        target_deviation: what the task divides the targets by, [targets] or a scalar.
     """
     data = config.data
     horizon = data.get_horizon(has_classes=False)
@@ -52,9 +52,10 @@ def find_forecast_layout(
 
 
 def share_target_scaling(config: Config, facts: Facts, own: InputStandardizer) -> InputStandardizer:
-    """Return a device's scaling, but with the federation's for the past of a forecaster's targets.
+    """Return a device's scaling, but scale the past of a forecast's targets as all nodes do.
 
-    The forecaster adds a change to that past, and so the same model fits all devices.
+    For the past of the targets, the device takes the federation's scaling in place of its own. The
+    forecaster adds a change to that past, and so the same model fits all devices.
     """
     csv = config.data.dataset.csv
     if not _has_forecaster(config) or facts.labels or csv is None:

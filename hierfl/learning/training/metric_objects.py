@@ -45,7 +45,7 @@ def is_metric_object(value: object) -> bool:
 
 
 def read_attributes(task: object) -> dict[str, Any]:
-    """Return the attributes of a task, with those of its classes."""
+    """Return the attributes of a task, including the attributes of its classes."""
     owners = (*reversed(type(task).__mro__), task)
     return {name: value for owner in owners for name, value in vars(owner).items()}
 
@@ -187,7 +187,7 @@ def _load_states(name: str, metric: Any, sums: Mapping[str, torch.Tensor]) -> No
 
 
 def _iter_parts(metric: Any) -> Iterator[tuple[str, Any]]:
-    """Yield a Metric and those that it wraps, by their paths."""
+    """Yield a Metric and the Metrics that it wraps, by their paths."""
     kind = sys.modules["torchmetrics"].Metric
     return ((path, part) for path, part in metric.named_modules() if isinstance(part, kind))
 

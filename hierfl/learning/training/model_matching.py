@@ -1,4 +1,4 @@
-"""Matches the inputs and outputs of a stored model with those of a new run, by their names."""
+"""Matches a stored model's inputs and outputs with a new run's inputs and outputs, by name."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _Scale = tuple[torch.Tensor, torch.Tensor]
 
 @dataclass
 class ModelMatch:
-    """How the inputs and outputs of a new run relate to those of a stored model.
+    """How a new run's inputs and outputs relate to a stored model's inputs and outputs.
 
     Attributes:
         inputs: the map of the inputs; None: they are not one tensor of numbers.
@@ -67,10 +67,10 @@ class ModelMatch:
 
 
 def match_model(stored: StoredModel, config: Config, task: Task, facts: Facts) -> ModelMatch:
-    """Match the columns, words, classes and targets of a run with those of a stored model.
+    """Find each of a run's columns, words, classes and targets in a stored model.
 
     Raises:
-        ConversionError: if they have no input in common.
+        ConversionError: if the run and the stored model have no input in common.
     """
     match = ModelMatch()
     if stored.facts.shape and facts.shape and facts.input_kind != "tokens":

@@ -147,7 +147,7 @@ def accepts_batch(task: Task, facts: Facts, batch: Batch) -> bool:
 
 @contextmanager
 def _enter_trial(task: Task, module: nn.Module) -> Iterator[nn.Module]:
-    """Yield a copy with the same parameters, so that state which `forward` keeps is discarded."""
+    """Yield a copy of a model that shares its parameters, to discard what `forward` stores."""
     with OptionalTrial("copying the model"):
         module = deepcopy(module, {id(parameter): parameter for parameter in module.parameters()})
     with (

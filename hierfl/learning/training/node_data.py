@@ -123,13 +123,13 @@ class NodeData:
             set.
         remarks: warnings about the data, for the user.
         sides: the identities of the training samples and the held-out ones, if they have any.
-        logged_remarks: those of `remarks` that this process has logged already.
+        logged_remarks: the lines of `remarks` that this process has logged already.
         held_out_groups: the group of each sample of `test`, such as its block of time, numbered
             from 0, int64 [n]. Only groups are independent of each other. None: they are unknown.
         noise_key: with differential privacy, identifies the noise in `facts`; "": there is none.
         sample_hashes: with `repeat.when`, a device's `hash_timed_samples`; else None.
-        shared_classes: if the cloud decides the order of a shared data set's `Data.labels`, those
-            with samples, sorted; else ().
+        shared_classes: if the cloud decides the order of a shared data set's `Data.labels`, the
+            labels that have samples, sorted; else ().
         function_shares: the results of `data.partition.function`, by its arguments. A second call
             would give other shares if the function draws from a generator of its module.
     """
@@ -209,7 +209,7 @@ def load_node_data(config: Config, name: str = CLOUD, secret: bytes = b"") -> No
 
 
 def list_loader_node_arguments(config: Config, task: Task) -> frozenset[str]:
-    """Return those of `NODE_ARGUMENTS` that the user's `Task.load` or data function receives."""
+    """Return which `NODE_ARGUMENTS` the user's `Task.load` or data function receives."""
     if type(task).load is not Task.load:
         return frozenset({"node"})
     reference = config.data.dataset.name
@@ -305,7 +305,7 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
         ) from error
     except DataError as error:
         raise DataError(f"{error_prefix}: {error.message}", error.hint) from error
-    except OSError as error:  # of a reader; those of the user's code are UserCodeErrors
+    except OSError as error:  # from a reader; the user's code raises UserCodeErrors
         raise DataError(f"{error_prefix}: {error}") from error
 
 
@@ -392,7 +392,11 @@ def _has_own_loader(config: Config, task: Task) -> bool:
 def read_dataset_classes(
     config: Config, task: Task, given: Data, data: Data
 ) -> tuple[Data, ClassNumbering]:
-    """Return `match_dataset_classes` if the run takes names from data sets."""
+    """Return the data with the class names of a user's data sets, and the classes' numbering.
+
+    See `match_dataset_classes`. Without a loader of the user's, or without classes as targets, the
+    data are unchanged and the numbering is empty.
+    """
     if task.targets not in ("classes", "auto") or not _has_own_loader(config, task):
         return data, ClassNumbering()
     return match_dataset_classes(given, data, by_number=config.data.class_order == "sorted")
@@ -605,7 +609,11 @@ def _convert_tables(data: Data, has_text_encoder: bool) -> Data:
 
 
 def _choose_encoder_threads(config: Config, name: str) -> int | None:
-    """Return None without an encoder, or if the process has threads anyway, as in `evaluate`."""
+    """Return the number of threads with which a node runs `data.encoder`.
+
+    The result is None without an encoder, or if the process has several threads anyway, as in
+    `hierfl evaluate`.
+    """
     if config.data.encoder is None or get_torch_thread_count() > 1:
         return None
     load_encoder(config.data.encoder)  # on one thread: all nodes must build the same weights

@@ -23,7 +23,7 @@ MAX_ERROR_STDS = 2.0
 """The largest error of a sample that counts, in standard deviations of what is predicted."""
 
 MAX_LOSS_OVER_CHANCE = 4.0
-"""The largest cross-entropy of a sample that counts, as a multiple of that of guessing."""
+"""The largest cross-entropy of a sample that counts, in units of a guess's cross-entropy."""
 
 _VARIANCE_PREFIX = "variance of "
 

@@ -103,7 +103,8 @@ class PrivateTrainer(DeviceTrainer):
     Attributes:
         reserve_budget: called before a new gradient is released, with a name for the secret and
             the number of its gradients so far; returns whether the gradient is allowed.
-        reserve_metrics: likewise for an evaluation, with the name for the secret.
+        reserve_metrics: called before a new evaluation is released, with the name for the secret;
+            returns whether the evaluation is allowed.
         is_out_of_budget: whether the last gradient was withheld, as the privacy budget is spent.
     """
 

@@ -1,8 +1,9 @@
 """Sums the clipped gradients of single samples, of many at once where the model allows it.
 
-A chain of linear layers needs no sample's gradient in memory: that of a linear layer is the outer
-product of the gradient at the layer's output and the layer's input, so its norm is the product of
-their norms (Goodfellow 2015, arXiv 1510.01799). Other small models use `torch.func.vmap`.
+A chain of linear layers needs no sample's gradient in memory: the gradient of a linear layer is the
+outer product of the gradient at the layer's output and the layer's input, so its norm is the
+product of their norms (Goodfellow 2015, arXiv 1510.01799). Other small models use
+`torch.func.vmap`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ MAX_PASS_SAMPLES = 512
 """The largest number of samples in one pass through a chain of linear layers."""
 
 MAX_VMAP_SAMPLES = 64
-"""The same with `vmap`, which holds each sample's gradient in memory."""
+"""The largest number of samples in one pass with `vmap`, which holds each sample's gradient."""
 
 MAX_VMAP_PARAMETERS = 1 << 15
 """With more parameters, a loop over the samples is as fast as `vmap`."""
@@ -63,8 +64,8 @@ def clip_single_gradient(
 def is_linear_chain(task: Task, model: FlatModel) -> bool:
     """Return whether `sum_clipped_in_one_pass` suits a task and a model.
 
-    The loss must be a mean over the samples, and no layer may mix them. So only these very classes
-    count, and no subclass of them.
+    The loss must be a mean over the samples, and no layer may mix them. So only the exact classes
+    of known tasks and layers count, and none of their subclasses.
     """
     if type(task) not in (Classification, Regression, Reconstruction):
         return False

@@ -1,6 +1,6 @@
 """Checks at the end of a run that a model which is built anew and loaded gives the same metrics.
 
-This finds state that no comparison of attributes reaches, such as that of a closure.
+This finds state that no comparison of attributes reaches, such as the variables of a closure.
 """
 
 from __future__ import annotations
@@ -37,9 +37,10 @@ RANDOM_MODEL_WARNING = (
 
 
 class SavedModelCheck:
-    """Compares a node's model with a new one that has only what the run saves.
+    """Compares a node's model with a newly built model that has only what the run saves.
 
-    Both get the task as it is after the training: `StateWatcher` names the state of that.
+    Both models get the task as it is after the training, since `StateWatcher` reports the task's
+    own state.
 
     Args:
         task: the node's task.

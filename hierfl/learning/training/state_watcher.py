@@ -1,8 +1,8 @@
 """Names what a user's code changes or trains beyond the shared parameters and buffers.
 
-hierfl sends, checkpoints and saves only those. Any other state drifts apart between the nodes, and
-the saved model lacks it. That does no harm if no result depends on it, as with a cache. The checks
-compare the state, and never read the code.
+hierfl sends, checkpoints and saves only these parameters and buffers. Any other state drifts apart
+between the nodes, and the saved model lacks it. That does no harm if no result depends on it, as
+with a cache. The checks compare the state, and never read the code.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ These objects are never replaced by copies:
 
 - data sets, the tensors of loaded samples, and long containers, which may not fit into the GPU;
 - tensors that the task's own code had put on a GPU before the first move;
-- the model's parameters, and the other objects that `_list_shared_objects` finds;
+- the parts of the model, and the lists, dicts and helpers that a hook may write to;
 - the `Metric`s of torchmetrics that `find_metric_objects` finds, which each evaluation moves.
 """
 
@@ -208,8 +208,8 @@ def _return_to_gpu(tensors: list[Tensor], gpu_buffers: list[Tensor]) -> None:
 def _list_shared_objects(model: FlatModel, task: Task) -> list[Any]:
     """Return the objects that the model holds, or that a function such as a hook may write to.
 
-    The task must go on reading these very objects. For example, if a forward hook appends to a list
-    of the task, a copy of that list would stay empty.
+    A move must not copy these objects, unless they are tensors. For example, if a forward hook
+    appends to a list of the task, a copy of that list would stay empty.
     """
     model_graph = ObjectGraph(model.module, lambda part: part is task or _is_data(part))
     in_model = [*model_graph.objects.values()]

@@ -255,7 +255,7 @@ class Classification(Task):
     """The task with one class per sample: cross-entropy loss and accuracy.
 
     The model returns a logit for each class, and may have further ones. For two classes, one logit
-    is enough: that of class 1.
+    is enough: the logit of class 1.
     """
 
     targets: ClassVar[TargetKind] = "classes"

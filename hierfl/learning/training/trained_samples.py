@@ -1,8 +1,8 @@
 """Warns if a run is evaluated on samples that the model it starts from was trained on.
 
-The split keeps a sample on its side in nearly all cases. For the others, the node that holds out
-samples records the hashes of all that it has trained on, in NAME.trained in its state folder. The
-record stays on that node.
+The split keeps a sample on its side in nearly all cases. To notice the other cases, the node that
+holds out samples records the hashes of all samples that it has trained on, in NAME.trained in its
+state folder. The record stays on that node.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class TrainedSamples:
     """The samples of a node that this run, or one that it continues, has trained on.
 
     Attributes:
-        file: where they are recorded.
+        file: the file in which the samples are recorded.
         content: a hash of the split's settings, followed by the samples' hashes, uint64 [1 + n].
         warning: a sentence on how many trained samples this run holds out; "" if none.
     """

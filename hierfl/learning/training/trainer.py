@@ -85,15 +85,17 @@ class DeviceTrainer:
         model: receives the gradients; the trainer does not change its weights.
         samples: the training samples, prepared for the model.
         test: the samples that the device holds out for evaluation; None: there are none.
-        held_out: the same for use on the device alone, also where `privacy` allows no `test`.
+        held_out: the held-out samples for use on the device alone, also where `privacy` allows no
+            `test`.
         held_out_groups: see `NodeData`.
         sample_log: for alarms on tables, all samples in the order of time.
-        former_test: these samples with the scaling of the last run's model; None: `test` has it.
+        former_test: the samples of `test` with the scaling of the last run's model; None: `test`
+            has that scaling.
         batch_size: the size of a minibatch, at most the number of samples.
         clip: the maximum norm of a gradient; None: no clipping.
-        has_final_model: whether the model is that after the run's last round.
+        has_final_model: whether the model is the result of the run's last round.
         metrics_bytes: the size of an evaluation's result; 0 before `check_metrics`.
-        masked_metrics_bytes: its size in a secure sum.
+        masked_metrics_bytes: the size of an evaluation's result in a secure sum.
         batch_norm_hint: what to do if a minibatch is too small for BatchNorm.
         watcher: names state that nodes do not share; None without a user's model or task.
         saved_model_check: runs once, on the last model; None if it is left to another device.
@@ -188,7 +190,7 @@ class DeviceTrainer:
         return loss.item()
 
     def _ends_round(self) -> bool:
-        """Count a gradient, and return True once for as many as a round has steps."""
+        """Count a gradient, and return True after every `algorithm.edge_steps` gradients."""
         self._unchecked_gradients += 1
         self._unchecked_gradients %= self.task.config.algorithm.edge_steps
         return not self._unchecked_gradients

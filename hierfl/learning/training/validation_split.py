@@ -68,11 +68,12 @@ class ValidationSplit:
 
     Attributes:
         train: the samples for training.
-        held_out: those for evaluation; None if a device has too few.
+        held_out: the samples for evaluation; None if a device has too few.
         warnings: what limits the meaning of the metrics, for the user.
         sides: the samples' identities; None if the samples are split by a permutation.
         kind: the kind of groups that are held out.
-        groups: the group of each held-out sample, numbered from 0, int64 [n]; None as for `sides`.
+        groups: the group of each held-out sample, numbered from 0, int64 [n]; None if the samples
+            are split by a permutation.
     """
 
     train: SampleSet
@@ -92,7 +93,7 @@ def split_node_samples(
         config: the configuration.
         node: the node.
         source: the data before transforms and the encoder, after `convert_dataframes`.
-        samples: their training samples after these.
+        samples: the training samples of `source`, after transforms and the encoder.
         facts: the facts about the samples.
 
     Raises:

@@ -92,7 +92,8 @@ class InitialModel:
         model: the model.
         task: the task that has built the model, and that evaluates it.
         facts: the facts of the run, with the scaling that the model needs.
-        difference: why the model's predictions are not those of `start_from`; "" if they are.
+        difference: why the model predicts otherwise than the model of `start_from`; "" if both
+            predict the same.
         former_facts: facts with which samples can be prepared so that the model nevertheless gives
             the former predictions; None: there are none, or they are not needed.
         is_scaling_matched: false if the weights were trained with another scaling than in `facts`.
@@ -116,7 +117,7 @@ class WarmStart:
 
     Attributes:
         config: the run's configuration.
-        task: the run's task; its `facts` become those of the result.
+        task: the run's task; its `facts` are set to the facts of the result.
         build: builds a model with its initial weights.
     """
 
