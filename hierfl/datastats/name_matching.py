@@ -72,7 +72,7 @@ class NameIndex:
         return alike
 
 
-def merge_columns(one: tuple[str, ...], other: tuple[str, ...]) -> tuple[str, ...]:
+def merge_columns(first: tuple[str, ...], second: tuple[str, ...]) -> tuple[str, ...]:
     """Return the union of two tables' columns: in their order if both agree, otherwise sorted.
 
     >>> merge_columns(("hour", "grams"), ("hour", "grams"))
@@ -80,16 +80,16 @@ def merge_columns(one: tuple[str, ...], other: tuple[str, ...]) -> tuple[str, ..
     >>> merge_columns(("hour", "grams"), ("grams", "Hour", "town"))
     ('grams', 'Hour', 'town')
     """
-    if one == other:
-        return one
-    positions = match_column_names(other, one)
-    merged = [*one]
-    for name, position in zip(other, positions, strict=True):
+    if first == second:
+        return first
+    positions = match_column_names(second, first)
+    merged = [*first]
+    for name, position in zip(second, positions, strict=True):
         if position == ABSENT_COLUMN:
             merged.append(name)
         else:
             merged[position] = min(name, merged[position])
-    if positions == [*range(len(one))]:
+    if positions == [*range(len(first))]:
         return tuple(merged)
     return tuple(sorted(merged, key=lambda name: (_normalize_spelling(name), name)))
 

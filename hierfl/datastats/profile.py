@@ -189,9 +189,9 @@ def count_time_steps(counts: Iterable[tuple[float, int]]) -> tuple[tuple[float, 
     return tuple((step, min(n, MAX_COUNT)) for step, n in totals.most_common(MAX_TIME_STEPS))
 
 
-def is_same_time_step(one: float, other: float) -> bool:
+def is_same_time_step(first_s: float, second_s: float) -> bool:
     """Return whether two positive time steps differ by no more than `MAX_STEP_RATIO`."""
-    return max(one, other) <= MAX_STEP_RATIO * min(one, other)
+    return max(first_s, second_s) <= MAX_STEP_RATIO * min(first_s, second_s)
 
 
 def measure_time_step(times: npt.NDArray[np.float64]) -> float | None:

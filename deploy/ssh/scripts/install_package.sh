@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs all dependencies into a venv, then hierfl itself, even if its version has not changed.
-# Input: a tar archive of the folder `package`. Output: that of venv and pip.
+# Input: a tar archive of the folder `package`. Output: what venv and pip print.
 set -eu
 venv=$1
 wheel=$2

@@ -50,7 +50,7 @@ remove_units() {
     sed 's/\.service$//' | sort -u)
   for unit in $units; do
     systemctl disable --quiet "$unit.service" 2>/dev/null || true
-    # The code 5 is that of a unit whose file an interrupted removal has deleted.
+    # The code 5 means a unit whose file an interrupted removal has deleted.
     systemctl stop "$unit.service" || [ $? = 5 ]
     systemctl reset-failed "$unit.service" 2>/dev/null || true
     echo "stopped $unit"

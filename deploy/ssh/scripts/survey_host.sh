@@ -8,7 +8,7 @@ nodes=$2 # the nodes' state folder; empty: their models are left out
 cloud_unit=$3
 runs=$4       # empty: this host has no cloud
 read_names=$5 # the files of a run whose content is printed, separated by spaces
-seen_names=$6 # the same for those of which only the time is printed
+seen_names=$6 # the same for the files of which only the time is printed
 interval_s=$7 # 0: once
 shift 7
 cd /

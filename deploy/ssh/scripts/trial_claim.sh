@@ -7,7 +7,7 @@ folder=$1
 summary=$2
 lease_s=$3
 python=$4     # an interpreter whose version of hierfl is asked for, or empty
-unit_files=$5 # those of a deployment, separated by spaces
+unit_files=$5 # the unit files of a deployment, separated by spaces
 last_boot=$6  # the line `boot` of this command's last claim, or empty
 last_enabled=$7 # the same for the lines `enabled`, separated by spaces
 shift 7

@@ -5,7 +5,7 @@
 set -eu
 . ./trial_common.sh
 lease_s=$1
-unit_files=$2  # those of a deployment, separated by spaces
+unit_files=$2  # the unit files of a deployment, separated by spaces
 named_paths=$3 # the same for the paths that the hosts file names
 
 # is_needed FOLDER: whether the hosts file or a deployment names a path in the folder.

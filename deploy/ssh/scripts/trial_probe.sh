@@ -7,5 +7,5 @@ program=$2
 shift 2
 
 require_claim
-stop_nodes # those of an earlier attempt would have the ports
+stop_nodes # the nodes of an earlier attempt would have the ports
 "$python" -I -c "$program" "$claim.probe" "$@"
