@@ -4,7 +4,7 @@ docs_dir: docs
 site_dir: build/site
 exclude_docs: '*.py'
 use_directory_urls: false      # links also work when the site is opened as files
-hooks: [docs/mathml.py, docs/repository_pages.py]
+hooks: [docs/former_addresses.py, docs/mathml.py, docs/repository_pages.py]
 extra_css: [site.css]
 theme:
   name: material
@@ -31,51 +31,57 @@ nav:
   - First steps: index.md
   - Getting started:
       - Installing: installing.md
-      - Sensors on Raspberry Pis: tutorial-sensors.md
-      - A Flower app: tutorial-flower.md
-      - A comparison for a paper: tutorial-paper.md
       - The demo in containers: tutorial-containers.md
-  - Guides:
-      - Flower apps: flower-apps.md
-      - Flower scripts: flower-scripts.md
-      - Your data: data.md
-      - Forecasts: forecasts.md
-      - Alarms: alarms.md
-      - Your model and task: tasks.md
-      - Using the model: predict.md
-      - Watching a run: watching.md
-      - Experiments: experiments.md
-      - A Flower strategy at the cloud: strategies.md
-      - Hooks: hooks.md
-      - Your machines: deploy.md
-      - Containers: containers.md
-      - Topologies on Flower's engine: flower-engine.md
-      - Raspberry Pi: raspberry-pi.md
-      - Microcontrollers: micro.md
-      - The C library: micro-c.md
-      - Errors and reliability: reliability.md
-      - Security: security.md
-      - Metered links: network.md
-      - Performance: performance.md
-      - Scale: scale.md
-      - Upgrading: upgrading.md
-  - Concepts:
+      - Sensors on Raspberry Pis: tutorial-sensors.md
+      - A comparison for a paper: tutorial-paper.md
+      - Glossary: glossary.md
+  - Your federation:
       - Algorithms: algorithms.md
-      - Evaluation: evaluation.md
-      - Recovery: recovery.md
-      - Privacy: privacy.md
-      - Architecture: architecture.md
+      - Your model and task: tasks.md
+      - Watching a run: watching.md
+      - Using the model: predict.md
+  - Your testbed:
+      - Your machines: deploy.md
+      - Raspberry Pi: raspberry-pi.md
+      - Containers: containers.md
+      - Security: security.md
+      - Errors and reliability: reliability.md
+      - Experiments: experiments.md
+      - Scale: scale.md
+  - Sensor data:
+      - Your data: sensors/data.md
+      - Forecasts: sensors/forecasts.md
+      - Alarms: sensors/alarms.md
+      - Metered links: sensors/network.md
+  - Flower code:
+      - A first Flower app: flower/tutorial-flower.md
+      - Flower apps: flower/flower-apps.md
+      - Flower scripts: flower/flower-scripts.md
+      - A Flower strategy at the cloud: flower/strategies.md
+      - Topologies on Flower's engine: flower/flower-engine.md
+  - Boards:
+      - Microcontrollers: boards/micro.md
+      - The C library: boards/micro-c.md
   - Reference:
-      - Commands: commands.md
-      - Topology file: topology.md
-      - Python API: api.md
-      - Rules for data: data-rules.md
-      - Rules for models: model-rules.md
-      - Rules for machines: machine-rules.md
-      - Files and metrics of a run: run-files.md
-      - Rules for Flower apps: flower-app-rules.md
-      - Rules for Flower scripts: flower-script-rules.md
-      - What works together: conflicts.md
-      - Limits of inputs: limits.md
-      - Protocol of boards: micro-protocol.md
-      - Results: results.md
+      - Commands: reference/commands.md
+      - Topology file: reference/topology.md
+      - Python API: reference/api.md
+      - Results: reference/results.md
+      - Algorithms and codecs: reference/algorithm-details.md
+      - Evaluation: reference/evaluation.md
+      - Recovery: reference/recovery.md
+      - Privacy: reference/privacy.md
+      - Performance: reference/performance.md
+      - Hooks: reference/hooks.md
+      - Files and metrics of a run: reference/run-files.md
+      - Rules for data: reference/data-rules.md
+      - Rules for models: reference/model-rules.md
+      - Rules for machines: reference/machine-rules.md
+      - Rules for Flower apps: reference/flower-app-rules.md
+      - Rules for Flower scripts: reference/flower-script-rules.md
+      - What works together: reference/conflicts.md
+      - Limits of inputs: reference/limits.md
+      - Protocol of boards: reference/micro-protocol.md
+      - Upgrading: reference/upgrading.md
+  - For contributors:
+      - Architecture: architecture.md

@@ -1,4 +1,4 @@
-"""Measures all algorithms on all partitions with several seeds, for the tables of docs/results.md.
+"""Measures all algorithms on all partitions with several seeds, for the tables of results.md.
 
 The tree has 4 edges with 5 devices each; runs have 600 steps with batch size 32, in memory. Each
 run has its own folder, and finished runs are not repeated.

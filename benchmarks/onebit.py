@@ -1,4 +1,4 @@
-"""Measures the accuracy and the bytes of Flower's strategies with compression: docs/results.md.
+"""Measures the accuracy and the bytes of Flower's strategies with compression: results.md.
 
 The nodes run in this process, behind Flower's strategies and the same wrappers and mod as on
 SuperNodes. Their shares of the classes are drawn at random. A saving counts the payload

@@ -30,7 +30,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     pending = [
         target
         for page in files.documentation_pages()
-        for target in _list_targets(page.content_string, DOCS)
+        for target in _list_targets(page.content_string, (DOCS / page.src_uri).parent)
     ]
     while pending:
         source = pending.pop()
@@ -49,9 +49,9 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
     """Return a page of the manual with its links to the added pages."""
-    return (
-        markdown if page.file.generated_by else _redirect_links(markdown, DOCS, page.file.src_uri)
-    )
+    if page.file.generated_by:
+        return markdown
+    return _redirect_links(markdown, (DOCS / page.file.src_uri).parent, page.file.src_uri)
 
 
 def _list_targets(text: str, folder: Path) -> list[Path]:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 
 class RunFiles:
-    """The names in a run folder; docs/run-files.md describes the contents."""
+    """The names in a run folder; docs/reference/run-files.md describes the contents."""
 
     CONFIG = "config.yaml"
     CODE = "code.json"

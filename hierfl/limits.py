@@ -1,4 +1,4 @@
-"""The size limits of hierfl's inputs. docs/limits.md has the same numbers."""
+"""The size limits of hierfl's inputs. docs/reference/limits.md has the same numbers."""
 
 from __future__ import annotations
 

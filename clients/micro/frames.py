@@ -1,4 +1,4 @@
-"""The gateway's side of the frames that it exchanges with boards; see docs/micro-protocol.md."""
+"""The gateway's side of the frames that it exchanges with boards; see micro-protocol.md."""
 
 from __future__ import annotations
 

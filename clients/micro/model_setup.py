@@ -98,7 +98,7 @@ def compute_class_weights(facts: Facts) -> Float64:
 
 
 def _locate_inputs(config: Config, facts: Facts, features: Sequence[str]) -> list[int]:
-    """Return where each input is among the values of some features; see docs/micro-protocol.md."""
+    """Return where each input is among the values of some features; see micro-protocol.md."""
     names = [name.removesuffix(INDICATOR_SUFFIX) for name in facts.columns]
     count = count_values_per_feature(config)
     positions: list[int] = []

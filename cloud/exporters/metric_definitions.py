@@ -1,4 +1,4 @@
-"""The names of a run's metrics in all exporters; `docs/run-files.md` lists them."""
+"""The names of a run's metrics in all exporters; `docs/reference/run-files.md` lists them."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ def submit_edge_run(node: FlowerNode, invitation: JoinInvitation, link: str) -> 
     """Submit the same app to the edge's own SuperLink; with `link = "stream"`, wait for its end.
 
     Args:
-        node: the edge or region; docs/flower-engine.md lists the keys of its node config.
+        node: the edge or region; docs/flower/flower-engine.md lists the keys of its node config.
         invitation: the invitation from the edge's parent.
         link: "stream", or "flower" to return as soon as the submitted run has started.
 

@@ -1,4 +1,4 @@
-"""Expands the mkdocstrings directives (`:::` lines) of docs/api.md for `hierfl docs api`."""
+"""Expands the mkdocstrings directives (`:::` lines) of api.md for `hierfl docs api`."""
 
 from __future__ import annotations
 

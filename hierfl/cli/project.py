@@ -34,12 +34,21 @@ NO_TARGET = "nothing"
 """The answer to the question for the target that chooses `reconstruction`."""
 
 FORMER_PAGES = {
+    "accelerate": "flower-apps",
     "accuracy": "results",
+    "benchmarks": "results",
+    "faq": "index",
     "flower": "flower-engine",
     "flower-edges": "flower-script-rules",
     "flower-rules": "flower-app-rules",
+    "regions": "scale",
+    "testbed": "experiments",
+    "troubleshooting": "reliability",
 }
 """The names that pages had in earlier releases, and the pages that have their text now."""
+
+_PART_OR_PAGE = r"(?m)^### (.+)$|^- \[.+?\]\((?:\w+/)?([\w-]+)\.md\)"
+"""Matches the heading of a part, or the link to a page, in the manual's table of contents."""
 
 BuiltInKind = Literal["algorithms", "codecs", "datasets", "models", "tasks"]
 
@@ -410,24 +419,34 @@ def docs(
     """
     pages = {
         file.stem: file.read_text(encoding="utf-8")
-        for file in sorted((SOURCE_DIR / "docs").glob("*.md"))
+        for file in sorted((SOURCE_DIR / "docs").rglob("*.md"))
     }
     if page is None:
         print(_format_contents(pages))
-    elif (page := FORMER_PAGES.get(page, page)) in pages:
+    elif (name := _find_page_name(page)) in pages:
         from hierfl.cli.api_reference import expand_reference
 
-        text = re.sub(r"(?m)^<!-- .* -->$", "", pages[page])  # marks for tests
+        text = re.sub(r"(?m)^<!-- .* -->$", "", pages[name])  # marks for tests
         typer.echo_via_pager(expand_reference(text))
     else:
         raise ConfigError(page, "no such page", f"The pages are {', '.join(pages)}.")
+
+
+def _find_page_name(page: str) -> str:
+    """Return the present name of a page that is given by any name that it had, or by its path.
+
+    >>> _find_page_name("accuracy"), _find_page_name("docs/flower-apps.md#votes")
+    ('results', 'flower-apps')
+    """
+    name = page.partition("#")[0].rpartition("/")[2].removesuffix(".md")
+    return FORMER_PAGES.get(name, name)
 
 
 def _format_contents(pages: Mapping[str, str]) -> str:
     """Return the name, the part and the title of each page, in the order of the page `index`."""
     parts = {"index": ""}
     part = ""
-    for title, name in re.findall(r"(?m)^### (.+)$|^- \[.+?\]\(([\w-]+)\.md\)", pages["index"]):
+    for title, name in re.findall(_PART_OR_PAGE, pages["index"]):
         part = title or part
         if name:
             parts[name] = f"{part}: "

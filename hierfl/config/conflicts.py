@@ -4,7 +4,7 @@ A feature (`hierfl.config.features`) is a setting, a trait of the algorithm, or 
 Each row of `CONFLICTS` names two features that cannot be combined. One error lists all rows that
 apply, with the `--set` options that resolve them.
 
-docs/conflicts.md and the refusals of tests/truth are generated from `CONFLICTS`.
+docs/reference/conflicts.md and the refusals of tests/truth are generated from `CONFLICTS`.
 """
 
 from __future__ import annotations

@@ -67,7 +67,7 @@ parent = ""
 rounds = 1
 reserve = 0
 config = ""
-# Keys of the topology (docs/topology.md). "" stands for the default. Lists and mappings are
+# Keys of the topology (topology.md). "" stands for the default. Lists and mappings are
 # written as YAML in a string: model = "{{mlp: {{hidden: [64]}}}}".
 name = "flower"
 security.insecure = false
@@ -91,7 +91,7 @@ def render_app_config_table() -> str:
             for name, value in values.items():
                 lines = former_lines if f"{key}.{name}" in FORMER_KEYS else section_lines
                 lines += _render_key(name, value)
-            section_lines += [f"{line}  # see docs/upgrading.md" for line in former_lines]
+            section_lines += [f"{line}  # see docs/reference/upgrading.md" for line in former_lines]
         else:
             top_level_lines += _render_key(key, default)
     return _APP_KEYS + "\n".join([*top_level_lines, *section_lines]) + "\n\n"

@@ -29,7 +29,7 @@ if the key may differ between nodes and is in `PER_NODE_KEYS`.
 **To change how data are read or split**, always raise `RUN_FORMAT_VERSION`. Then either keep the
 former way:
 
-1. Add a value or a key that selects it to `hierfl.config.former_keys` and docs/upgrading.md, with
+1. Add a value or a key that selects it to `hierfl.config.former_keys` and upgrading.md, with
    null for the new way, and set the key in the new step, as `_upgrade_from_format_3` does.
    `--resume`, `replay`, `evaluate` and `predict` read the key from the stored configuration.
 2. Add the key to `INHERITED_READER_KEYS`. A run that continues from a stored run or model, and

@@ -1,7 +1,7 @@
 """The keys that only preserve the behaviour of an earlier release.
 
 `hierfl.config.formats` sets these keys when it reads a stored run. Each section inherits its keys
-from a class here. docs/upgrading.md lists them; the reference, editors and error messages offer
+from a class here. upgrading.md lists them; the reference, editors and error messages offer
 none.
 """
 

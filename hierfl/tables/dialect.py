@@ -1,6 +1,6 @@
 """Detects how a CSV table is written: its separator, its header and its decimal sign.
 
-All that is guessed about a file is guessed here; docs/data-rules.md has the rules.
+All that is guessed about a file is guessed here; docs/reference/data-rules.md has the rules.
 """
 
 from __future__ import annotations

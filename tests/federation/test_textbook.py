@@ -1,4 +1,4 @@
-"""With the settings of docs/algorithms.md, four algorithms equal plain PyTorch loops.
+"""With the settings of algorithm-details.md, four algorithms equal plain PyTorch loops.
 
 The loops follow the papers' equations. Each minibatch is all of a device's samples, so that they
 need none of hierfl's random draws.

@@ -104,7 +104,7 @@ def _topology(file: Path) -> None:
 
 def _board_topology(file: Path) -> None:
     """The topology of micro.md, whose second block replaces some keys of the first."""
-    page = blocks((ROOT / "docs/micro.md").read_text())
+    page = blocks((ROOT / "docs/boards/micro.md").read_text())
     first, second = (yaml.safe_load(block.text) for block in page if block.file == file.name)
     file.write_text(yaml.safe_dump(first | second))
 

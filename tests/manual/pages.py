@@ -8,7 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
-PAGES = sorted((ROOT / "docs").glob("*.md"))
+PAGES = sorted((ROOT / "docs").rglob("*.md"))
 BENCHMARKS = ROOT / "benchmarks" / "README.md"
 MANUAL = [README, BENCHMARKS, ROOT / "CONTRIBUTING.md", ROOT / "EXTENDING.md", *PAGES]
 

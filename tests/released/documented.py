@@ -20,7 +20,7 @@ import hierfl
 
 def list_reference_names() -> Iterator[str]:
     """Yield the targets of the reference, and the definitions in those that are modules."""
-    page = (Path(hierfl.__file__).parents[1] / "docs/api.md").read_text(encoding="utf-8")
+    page = (Path(hierfl.__file__).parents[1] / "docs/reference/api.md").read_text(encoding="utf-8")
     for target in re.findall(r"(?m)^::: (\S+)", page):
         yield target
         module = pkgutil.resolve_name(target)

@@ -85,7 +85,7 @@ def list_exported_names() -> Iterator[str]:
 def named() -> Iterator[str]:
     yield from list_exported_names()
     root = Path(hierfl.__file__).parents[1]
-    pages = [*root.glob("*.md"), *root.glob("docs/*.md"), *root.glob("examples/**/*.py")]
+    pages = [*root.glob("*.md"), *root.glob("docs/**/*.md"), *root.glob("examples/**/*.py")]
     text = "".join(file.read_text(encoding="utf-8") for file in sorted(pages))
     for module, names in re.findall(r"from (hierfl[\w.]*) import \(?([\w, ]+)", text):
         yield from (f"{module}.{name.strip()}" for name in names.split(","))

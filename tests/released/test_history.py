@@ -33,7 +33,9 @@ def run_python(*arguments: str, cwd: Path, release: Release | None = None) -> No
 
 
 def test_the_program_in_its_manual_works(release: Release, tmp_path: Path) -> None:
-    pages = (file.read_text(encoding="utf-8") for file in sorted(release.source.glob("docs/*.md")))
+    pages = (
+        file.read_text(encoding="utf-8") for file in sorted(release.source.glob("docs/**/*.md"))
+    )
     page = next(page for page in pages if "```python\nfrom hierfl import Topology" in page)
     blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page)
     (tmp_path / "program.py").write_text("\n".join(blocks), encoding="utf-8")

@@ -16,7 +16,7 @@ def test_packages_export_only_public_names() -> None:
 
 
 def test_each_new_name_exists_and_the_manual_shows_it() -> None:
-    pages = [page for page in DOCS.glob("*.md") if page.name != "architecture.md"]
+    pages = [page for page in DOCS.rglob("*.md") if page.name != "architecture.md"]
     text = "".join(page.read_text(encoding="utf-8") for page in pages)
     code = " ".join(re.findall(r"(?s)```.*?```|`[^`]+`", text))
     for name in read_names("unreleased.txt"):

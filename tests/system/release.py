@@ -106,7 +106,7 @@ def check_wheel(wheel: Path, version: str) -> None:
     }
     others = {name.partition("/")[0] for name in held} - expected
     assert not others, f"{wheel.name} holds {sorted(others)}"
-    assert "hierfl/docs/topology.md" in held
+    assert "hierfl/docs/reference/topology.md" in held
     assert not [name for name in held if name.endswith((".key", ".ssh"))], "private keys"
     print(f"ok: {wheel.name}, {len(held)} files, {wheel.stat().st_size:,} bytes")
 

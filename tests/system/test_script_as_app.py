@@ -10,7 +10,8 @@ from tests.system.harness import hierfl, metrics
 
 @pytest.mark.parametrize(("language", "file"), [("python", "app.py"), ("toml", "pyproject.toml")])
 def test_the_page_shows_the_files_of_the_example(language, file):
-    recipe = (ROOT / "docs/flower-scripts.md").read_text().partition("## From scripts to an app")[2]
+    page = (ROOT / "docs/flower/flower-scripts.md").read_text()
+    recipe = page.partition("## From scripts to an app")[2]
     block = re.search(rf"```{language}\n(.*?)```", recipe, re.DOTALL)[1]
     assert (EXAMPLE / file).read_text().endswith(block)
 

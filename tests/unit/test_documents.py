@@ -49,11 +49,23 @@ def test_the_site_and_the_index_have_every_page_in_the_same_part() -> None:
         for group in navigation
         for part, entries in group.items()
     }
-    assert [*parts] == ["Getting started", "Guides", "Concepts", "Reference"]
-    assert sorted(chain(["index.md"], *parts.values())) == sorted(page.name for page in PAGES)
+    paths = [page.relative_to(ROOT / "docs").as_posix() for page in PAGES]
+    assert sorted(chain(["index.md"], *parts.values())) == sorted(paths)
+    assert re.findall(r"(?m)^### (.+)$", (ROOT / "docs/index.md").read_text()) == [*parts]
     for part, files in parts.items():
         in_index = (ROOT / "docs/index.md").read_text().partition(f"### {part}\n")[2]
         assert re.findall(r"\]\((.+?)\)", in_index.partition("\n#")[0]) == files
+
+
+def test_the_main_path_of_the_manual_can_be_read_in_an_evening() -> None:
+    main_path = [page for page in PAGES if page.parent.name == "docs"]
+    assert len(main_path) <= 18
+    assert sum(len(page.read_text().split()) for page in main_path) <= 24_000
+
+
+def test_no_two_pages_have_the_same_name() -> None:
+    """`hierfl docs` and the site's former addresses find a page by its name, in any folder."""
+    assert len({page.stem for page in PAGES}) == len(PAGES)
 
 
 @each_document
@@ -112,7 +124,7 @@ OTHERS = ("ended with signal SIGKILL", "externally-managed-environment")
 
 def test_every_algorithm_has_its_description_and_formula_and_every_codec_a_row() -> None:
     """An algorithm has a row with its formulas, or a section if they are long."""
-    page = (ROOT / "docs" / "algorithms.md").read_text()
+    page = (ROOT / "docs/reference/algorithm-details.md").read_text()
     sections = dict(re.findall(r"^### ([\w-]+)\n(.+?)(?=^##)", page, re.MULTILINE | re.DOTALL))
     for name, algorithm in BUILT_IN_ALGORITHMS.items():
         description = (algorithm.__doc__ or "").partition("\n")[0]  # as shown by `hierfl list`
@@ -126,7 +138,7 @@ def test_every_algorithm_has_its_description_and_formula_and_every_codec_a_row()
 
 
 def test_every_key_of_a_run_s_files_is_described() -> None:
-    page = (ROOT / "docs" / "run-files.md").read_text()
+    page = (ROOT / "docs/reference/run-files.md").read_text()
     for kind in (RoundMetrics, Summary, FaultCounts, NodeRow):
         for field in fields(kind):
             assert field.name == "figures" or f"`{field.name}`" in page, field.name
@@ -225,7 +237,7 @@ def test_the_topology_for_an_apps_votes_is_that_of_the_example() -> None:
 
 
 def test_the_two_lines_of_one_bit_are_all_that_the_examples_differ_in() -> None:
-    page = (ROOT / "docs" / "flower-app-rules.md").read_text()
+    page = (ROOT / "docs/reference/flower-app-rules.md").read_text()
     shown = re.findall(r"^(.*hierfl\.flower\..*)  # in (\S+)$", page, re.MULTILINE)
     assert len(shown) == 2
     for line, name in shown:

@@ -39,7 +39,7 @@ from hierfl.tables.dialect import count_wide_columns
 from hierfl.tables.growing_csv import GrowingCsvReader
 from hierfl.tables.lines import LineReader
 
-MANUAL = Path(__file__).parents[2] / "docs" / "limits.md"
+MANUAL = Path(__file__).parents[2] / "docs/reference/limits.md"
 LONG_LINE = "longer than the limit of 4,000,000 characters"
 
 

@@ -1,7 +1,7 @@
 """Every change that hierfl makes to Flower's classes and modules, and why Flower needs it.
 
 Only processes that run a user's app, script or training loop are patched. The nodes of a
-topology without an app are not. docs/flower-app-rules.md has the same list for users.
+topology without an app are not. docs/reference/flower-app-rules.md has the same list for users.
 
 `Strategy.start`
     From Flower 1.43 on, this loop sleeps between polls, and aggregates replies in the order of

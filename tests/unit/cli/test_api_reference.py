@@ -7,7 +7,7 @@ from hierfl.package_paths import SOURCE_DIR
 
 
 def test_the_reference_has_signatures_and_docstrings_in_place_of_directives() -> None:
-    text = expand_reference((SOURCE_DIR / "docs/api.md").read_text(encoding="utf-8"))
+    text = expand_reference((SOURCE_DIR / "docs/reference/api.md").read_text(encoding="utf-8"))
     assert ":::" not in text
     assert "members:" not in text
     assert " at 0x" not in text

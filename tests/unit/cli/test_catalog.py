@@ -67,7 +67,7 @@ def test_the_schema_accepts_every_example_and_rejects_invalid_files(hierfl: Run)
 def test_the_pages_can_be_read_without_a_clone(hierfl: Run) -> None:
     listed = hierfl("docs").out
     names = [line.split()[0] for line in listed.splitlines()]
-    assert sorted(names) == sorted(page.stem for page in (ROOT / "docs").glob("*.md"))
+    assert sorted(names) == sorted(page.stem for page in (ROOT / "docs").rglob("*.md"))
     assert re.search(r"\ninstalling +Getting started: Installing\n", listed)
     assert hierfl("docs", "topology").out.startswith("# The topology file\n")
     assert "<!--" not in hierfl("docs", "data").out
@@ -82,6 +82,9 @@ def test_the_pages_can_be_read_without_a_clone(hierfl: Run) -> None:
         ("flower", "## The run config"),
         ("flower-edges", "## An edge as one client"),
         ("flower-rules", "## What differs from Flower"),
+        ("troubleshooting", "## Error messages"),
+        ("docs/flower-apps.md", "# Flower apps"),
+        ("sensors/alarms", "# Anomaly detection and alarms"),
     ],
 )
 def test_the_former_name_of_a_page_leads_to_its_text(hierfl: Run, name, heading) -> None:
@@ -89,13 +92,13 @@ def test_the_former_name_of_a_page_leads_to_its_text(hierfl: Run, name, heading)
 
 
 def test_the_reference_is_that_of_the_configuration() -> None:
-    again = "python -m hierfl.config.reference > docs/topology.md"
-    assert (ROOT / "docs" / "topology.md").read_text() == render_reference_page(), again
+    again = "python -m hierfl.config.reference > docs/reference/topology.md"
+    assert (ROOT / "docs/reference/topology.md").read_text() == render_reference_page(), again
 
 
 def test_the_page_of_commands_is_that_of_their_help() -> None:
-    again = "python -m hierfl.cli.commands_page > docs/commands.md"
-    page = (ROOT / "docs" / "commands.md").read_text()
+    again = "python -m hierfl.cli.commands_page > docs/reference/commands.md"
+    page = (ROOT / "docs/reference/commands.md").read_text()
     assert page == build_commands_page(), again
     assert "\n### hierfl flower up edge\n" in page
     assert "\n- `--days INTEGER`: Days for which the nodes' certificates are valid. Default" in page
@@ -129,7 +132,7 @@ def test_the_help_lists_a_first_months_commands_and_all_others_on_request(hierfl
     assert {"certs", "doctor"} <= listed("--help"), "the first recipe for machines uses them"
     assert len(listed("--help", "--all")) == 34
     assert listed("--help", "--all") == listed("--all") == listed("--all", "--help")
-    for page in [README, *ROOT.glob("docs/tutorial-*.md")]:
+    for page in [README, *ROOT.glob("docs/**/tutorial-*.md")]:
         typed = "\n".join(commands(page.read_text()))
         assert set(re.findall(r"\bhierfl ([a-z]+)", typed)) <= listed("--help"), page.name
 

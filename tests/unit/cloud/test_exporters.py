@@ -120,7 +120,7 @@ def test_prometheus_scrapes_the_state_built_from_events(tmp_path: Path) -> None:
     assert found["hierfl_edge_devices", "east"] == 2
     assert found["hierfl_edge_voters", "east"] == 3
     assert found["hierfl_done",] == 1
-    page = (ROOT / "docs" / "run-files.md").read_text()
+    page = (ROOT / "docs/reference/run-files.md").read_text()
     assert all(f"`{name}`" in page for name, *_ in found)
     dashboard = (ROOT / "deploy" / "grafana.json").read_text()
     used = set(re.findall(r"hierfl_\w+", dashboard)) - {"hierfl_federation"}
@@ -228,7 +228,7 @@ def test_names_that_trackers_do_not_allow_stay_apart() -> None:
 
 
 def test_every_name_of_the_trackers_is_documented() -> None:
-    page = (ROOT / "docs" / "run-files.md").read_text()
+    page = (ROOT / "docs/reference/run-files.md").read_text()
     for name in flatten_round_metrics(evaluated(1).metrics):
         group, _, rest = name.partition("/")
         wild = {"model": "NAME", "bytes": "LINK", "quorum": "EDGE"}.get(group, rest)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from hierfl.telemetry.node_metrics import NODE_METRICS
 
-MANUAL = Path(__file__).parents[3] / "docs" / "run-files.md"
+MANUAL = Path(__file__).parents[3] / "docs/reference/run-files.md"
 
 
 def test_the_manual_lists_each_key_and_exported_name():

@@ -439,7 +439,7 @@ def test_the_listed_biased_codecs_are_those_of_the_classes():
 
 
 def test_the_page_is_generated_from_the_table():
-    assert (ROOT / "docs" / "conflicts.md").read_text() == build_conflicts_page()
+    assert (ROOT / "docs/reference/conflicts.md").read_text() == build_conflicts_page()
 
 
 def test_a_token_task_with_a_form_of_its_own_may_standardize():

@@ -20,7 +20,7 @@ from hierfl.config.kept_settings import (
 )
 from hierfl.config.renamed_keys import FORMER_KEY_NAMES, list_key_names
 
-DOCS = Path(__file__).parents[3] / "docs"
+DOCS = Path(__file__).parents[3] / "docs" / "reference"
 TOPOLOGY = """
 personal: [head.*]
 loss: {balance: true}

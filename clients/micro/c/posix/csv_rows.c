@@ -1,4 +1,4 @@
-/* Reads the CSV files in the folder `data` by the rules of docs/micro.md. */
+/* Reads the CSV files in the folder `data` by the rules of docs/boards/micro.md. */
 #include "board.h"
 
 #include <ctype.h>

@@ -1,4 +1,4 @@
-/* What the library's files share; programs include hierfl.h. docs/micro-protocol.md has the terms.
+/* What the library's files share; programs include hierfl.h. micro-protocol.md has the terms.
  *
  * The code must also work where `int` and `size_t` have 16 bits. It uses few functions of string.h,
  * since each takes up to 200 bytes of flash.

@@ -1,4 +1,4 @@
-"""The bytes in docs/micro-protocol.md are the bytes of the gateway and the client.
+"""The bytes in docs/reference/micro-protocol.md are the bytes of the gateway and the client.
 
 After a deliberate change, run this file as a script in an empty folder: it prints the new bytes.
 """
@@ -24,7 +24,7 @@ from hierfl.codecs import Sign
 from hierfl.config import make_config
 from tests.boards import BoardInProcess, make_topology
 
-PAGE = Path(__file__).parents[4] / "docs" / "micro-protocol.md"
+PAGE = Path(__file__).parents[4] / "docs/reference/micro-protocol.md"
 
 
 def record_run() -> str:

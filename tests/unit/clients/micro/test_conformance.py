@@ -56,7 +56,7 @@ from tests.c_boards import (
     write_c_folder,
 )
 
-PAGE = Path(__file__).parents[4] / "docs" / "micro-protocol.md"
+PAGE = Path(__file__).parents[4] / "docs/reference/micro-protocol.md"
 LIMIT_S = 120
 
 PREDICT_IN_PYTHON = """

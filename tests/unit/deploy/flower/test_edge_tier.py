@@ -101,8 +101,8 @@ def test_an_edge_that_cannot_start_its_run_says_why(
 
 
 def test_the_lines_of_the_documents_are_read(tmp_path: Path) -> None:
-    """docs/flower-app-rules.md: what its block says, in the example that it is about."""
-    page = (ROOT / "docs" / "flower-app-rules.md").read_text()
+    """docs/reference/flower-app-rules.md: what its block says, in the example that it is about."""
+    page = (ROOT / "docs/reference/flower-app-rules.md").read_text()
     (block,) = re.findall(r"^```toml\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
     example = tomllib.loads((ROOT / "examples/flower-app/pyproject.toml").read_text())
     own = example["tool"]["flwr"]["app"]["components"]
