@@ -1,6 +1,8 @@
 """A model's outline: the tensors, classes and columns that a checkpoint's flat vectors stand for.
 
-The cloud's checkpoints store it as JSON. A part that one of two outlines lacks is not compared.
+A checkpoint's vectors would fit any network of the same size. So the cloud's checkpoints store the
+outline as JSON, and a run is resumed only if its data and its network still have that outline. A
+part that one of two outlines lacks is not compared.
 """
 
 from __future__ import annotations
@@ -50,12 +52,14 @@ def outline_network(model: FlatModel) -> ModelOutline:
         **_outline_tensors(shapes),
         "trained parameters": list(model.layout.names),
         "buffers": list(model.buffer_layout.names),
-        "frozen": {name: text for name, text in model.tensors().items() if name in frozen},
+        "frozen": {
+            name: description for name, description in model.tensors().items() if name in frozen
+        },
     }
 
 
 def read_former_outline(folder: Path, run: str, edges: Iterable[str]) -> ModelOutline:
-    """Return as much of the outline as the files of a run up to release 0.8.0 tell."""
+    """Rebuild what the files tell of the outline of a run from 0.8.0 or earlier, which has none."""
     facts = read_run_facts(folder)
     outline = dict(outline_data(facts) if facts else {})
     outline |= read_weights_outline(resolve_model_file(folder))

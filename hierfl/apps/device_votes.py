@@ -1,4 +1,10 @@
-"""Gives the unchanged ClientApp of a device the votes that the topology asks for."""
+"""Lets a device's unchanged ClientApp average with its cluster, at one bit per weight.
+
+With `app.vote`, the nodes take a mean vote on their gradients in each step. With
+`app.votes_per_round`, they average the change of their weights a few times in a round. The app's
+code calls neither. So this module wraps the app in mods, and hooks into the steps of all of
+PyTorch's optimizers; `hierfl.optim` does the rest.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +50,7 @@ def add_vote_mods(config: Config, app: ClientApp) -> ClientApp:
     if not config.app.votes_per_round:
         return _AppWithMod(app, MeanVoteChecker())
     app = _AppWithMod(app, partial(vote_on_weights, config.app.votes_per_round))
-    # An app that compresses with a mod of its own would show the votes only encoded arrays.
+    # The averaging needs decoded arrays, so decode before it, even if the app has its own mod.
     return _AppWithMod(app, onebit())
 
 

@@ -82,14 +82,18 @@ BASIC_COMMANDS = {
     "flower",
     "docs",
 }
-"""The commands that `hierfl --help` lists, with all of the tutorials; `--all` adds the others."""
+"""The commands that `hierfl --help` lists, among them all that the tutorials use.
+
+`--all` adds the others.
+"""
 
 
 class BasicCommandsGroup(TyperGroup):
     """The top-level command group, whose help lists only `BASIC_COMMANDS` without `--all`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        ctx.meta[__name__] = "--all" in args  # `--help` before it ends the parsing
+        # Note `--all` first: a `--help` before it would exit before `--all` is parsed.
+        ctx.meta[__name__] = "--all" in args
         return super().parse_args(ctx, args)
 
     def resolve_command(
@@ -233,7 +237,7 @@ def _refuse_empty_paths(command: click.Command) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
-    """Run the command line and exit. Only this function turns errors into exit codes.
+    """Run the command line, turn its error into a message, and exit with the error's code.
 
     0: success; 1: failure; 2: wrong configuration or arguments; 3: a node's parent reports that the
     run has failed; 130: interrupted. Any other exception is a bug in hierfl or in the user's code,
@@ -267,7 +271,7 @@ def _format_warning(
     lineno: int,
     line: str | None = None,
 ) -> str:
-    """Format a warning about a former name for users; others keep the place in the code."""
+    """Format a `FutureWarning`, such as of a former name, without its place in the code."""
     if category is FutureWarning:
         return f"warning: {message}\n"
     return f"{filename}:{lineno}: {category.__name__}: {message}\n"

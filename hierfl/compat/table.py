@@ -1,4 +1,4 @@
-"""Reads the table of former names, and answers where a module or a name is now."""
+"""Reads the table of earlier releases' import paths, and answers where each one leads today."""
 
 from __future__ import annotations
 
@@ -41,6 +41,7 @@ class FormerNameTable:
         if not package:
             return None
         successor = self.modules[package] + module.removeprefix(package)
+        # A module of a renamed package may have moved once more since.
         return self.modules.get(successor, successor)
 
     def has_modules_in(self, package: str) -> bool:

@@ -31,7 +31,7 @@ IS_LAST = 1
 WANTS_RECEIPT = 2
 
 EMPTY_PIECE = MARK + b"\0"
-"""A piece that adds nothing to any message, and so can be sent at any time."""
+"""A piece that adds nothing to any message, and so can be sent at any time, as a probe."""
 
 MIN_BATCH_BYTES = 1 << 10
 FIRST_BATCH_BYTES = 4 << 10
@@ -42,7 +42,7 @@ GROWTH_DELAY_S = 1.0
 SHRINK_DELAY_S = 2.5
 """The seconds of delay above which batches halve; below `GROWTH_DELAY_S`, batches double.
 
-Both delays count beyond the quickest receipt so far, as in LEDBAT (RFC 6817).
+Both are measured in excess of the shortest delay so far, as in LEDBAT (RFC 6817).
 """
 
 
@@ -51,7 +51,7 @@ class MessageTooLong(LinkError):
 
 
 class MessagePacer:
-    """One end of a call: splits what it sends, and joins what it receives. No input or output.
+    """One end of a call: splits what it sends, and joins what it receives, without I/O.
 
     Args:
         limit: the longest message that is accepted, in bytes.

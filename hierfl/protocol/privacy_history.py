@@ -22,7 +22,7 @@ def is_valid_mechanism(sample_rate: float, noise_multiplier: float) -> bool:
 
 
 def bound_histories(histories: Iterable[PrivacyHistory]) -> PrivacyHistory:
-    """Return the largest count of noisy gradients per setting; no input has a larger epsilon.
+    """Return the largest count of noisy gradients per setting, which bounds each history's epsilon.
 
     >>> bound_histories([{(0.1, 2.0): 30}, {(0.1, 2.0): 10, (0.1, 3.0): 5}])
     {(0.1, 2.0): 30, (0.1, 3.0): 5}

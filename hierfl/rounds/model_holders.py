@@ -3,6 +3,9 @@
 With `repeat`, each run goes on from the model of the run before. A cloud that has lost its folder
 of runs would start from scratch. So each node says in its `Hello` whether it holds a model, and the
 cloud checks these reports before its first run.
+
+In the other direction, a parent's `Welcome` has the run's *descent*: the earlier models on which
+the run builds. A node reports the models that it holds and that are not among these.
 """
 
 from __future__ import annotations
@@ -35,7 +38,10 @@ def describe_held_model(config: Config, name: str, folder: Path) -> dict[str, st
 
 
 def read_descent(common: str) -> Descent | None:
-    """Return the descent in a `Welcome.common`; None without `repeat`, or up to release 0.10.0."""
+    """Return the earlier models on which a run builds, from its `Welcome.common`.
+
+    The result is None without `repeat`, or if the parent has release 0.10.0 or an earlier one.
+    """
     return Descent.from_json(EnvironmentFingerprint.from_text(common).descent or None)
 
 
@@ -66,7 +72,7 @@ def check_start_model(config: Config, out: Path, children: Iterable[ChildRecord]
     present at the start are checked, and with a shared data set only the cloud's children.
 
     Raises:
-        ConfigError: if that model is of repeated runs, and `start_from` is not.
+        ConfigError: if a node holds a model of repeated runs, and `start_from` names none.
     """
     holders = collect_model_holders(config, children)
     if config.repeat is None or not holders or find_last_model(out.parent) is not None:

@@ -28,7 +28,7 @@ CLOCK_POLL_S = 1.0
 MIN_OWN_SERIAL_DIGITS = 32
 """The minimum hexadecimal digits of a serial number from hierfl's own CA.
 
-These numbers are 159 random bits, so only one in 2^31 has fewer digits.
+These numbers are 159 random bits, so only one in 2^35 has fewer digits.
 """
 
 T = TypeVar("T")
@@ -92,7 +92,7 @@ def retry_until_valid(read: Callable[[], T]) -> T:
 
 
 def load_revocation_list(config: Config, *, complete: bool = True) -> RevocationList | None:
-    """Return the list of revoked certificates; None if links are plain text.
+    """Return the list of revoked certificates; None without `certs` and `revoked`.
 
     Args:
         config: the configuration.
@@ -133,7 +133,7 @@ def _find_min_serial_digits(certs: Path) -> int:
 
 
 def find_revocation_file(config: Config) -> Path | None:
-    """Return the file of the revoked certificates, which may not exist; None without TLS."""
+    """Return the revocation file, which may not exist; None without `certs` and `revoked`."""
     certs = config.security.certs
     return config.security.revoked if certs is None else find_revocation_file_in(config, certs)
 

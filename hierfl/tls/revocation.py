@@ -1,7 +1,7 @@
 """The list of revoked certificates: a file, which a parent reads at each new connection.
 
-The file is written by hand. A line that revokes nobody could admit a stolen device, so such a line
-is an error.
+The file is written by hand, and `hierfl certs --rekey` appends to it. A line that revokes nobody
+could admit a stolen device, so such a line is an error if the topology names all nodes.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _IGNORED_WORDS = {"serial", "number", "serialnumber", "and"}
 """What OpenSSL and Windows print before a serial number, and a separator."""
 
 _SEPARATOR_PATTERN = re.compile(r"[^\w/():]*(?:[,;&]|\band\b)[^\w/():]*")
-"""What separates two entries of a line; in "pi-1 replaced by pi-2", pi-2 is not an entry."""
+"""What separates two entries of a line. Two nodes without it, as "pi-1 for pi-2", are an error."""
 
 
 class RevokedEntries(NamedTuple):

@@ -98,6 +98,8 @@ def normalize_embeddings(vectors: torch.Tensor) -> torch.Tensor:
 def load_network(folder: Path) -> PretrainedEncoder:
     """Load the pretrained image or text network in a folder, with the library that fits it.
 
+    The caller, `load_encoder`, still has to freeze the network, name it and hash its weights.
+
     Raises:
         ConfigError: if the network cannot be loaded; the hint names what to install.
     """
@@ -238,7 +240,7 @@ def _load_vision_encoder(folder: Path) -> PretrainedEncoder:
         model, report = AutoModel.from_pretrained(folder, output_loading_info=True)
     if missing := sorted(key for key in report["missing_keys"] if not key.startswith("pooler.")):
         raise ValueError(f"it has no weights of {missing[0]}")
-    if report["missing_keys"]:  # a classifier was trained on the first token, without this layer
+    if report["missing_keys"]:  # a classifier was trained on the first token, without the pooler
         model.pooler = None
 
     def prepare(image: torch.Tensor) -> Any:
@@ -277,6 +279,6 @@ def _to_pil_image(inputs: torch.Tensor, mode: str) -> Any:
             f"{tuple(inputs.shape)}, from {inputs.min().item():g} to {inputs.max().item():g}",
             "The network needs pictures: bytes, or floats from 0 to 1, which it standardizes.",
         )
-    if inputs.shape[0] == 4:  # what is transparent is white, as in files
+    if inputs.shape[0] == 4:  # transparent pixels become white, as when image files are read
         inputs = image_to_tensor(Image.fromarray(inputs.movedim(0, -1).numpy()), "RGB")
     return Image.fromarray(inputs.movedim(0, -1).squeeze(-1).numpy()).convert(mode)

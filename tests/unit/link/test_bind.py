@@ -71,6 +71,6 @@ def test_an_edge_waits_for_a_port_that_was_taken_since_its_start(
             """Nobody listens."""
 
     monkeypatch.setattr(bind, "BIND_POLL_S", 0.01)
-    monkeypatch.setattr("hierfl.edge.shell.LinkClient", Client)
+    monkeypatch.setattr("hierfl.edge.shell.EdgeShell.client_class", Client)
     edge.run(config, config.edges[0].name, tmp_path)
     assert f"waiting to listen at {address}: the port is in use" in caplog.text
