@@ -73,7 +73,7 @@ class Cloud(ConfigSection):
 
 
 class Gateway(ConfigSection):
-    """The gateway beside an edge, through which boards vote: microcontrollers and small Pis.
+    """The gateway beside an edge, to which boards connect: microcontrollers and small Pis.
 
     Attributes:
         address: where the gateway listens for boards; port 0: any free port.

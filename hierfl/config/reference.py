@@ -29,7 +29,7 @@ data:
   validation: 0.1               # the share that is held out for evaluation
 algorithm:
   name: ef-lion                 # `hierfl list algorithms`
-  edge_steps: 10                # the votes at an edge in a round
+  edge_steps: 10                # the steps of an edge in a round
   rounds: 20                    # the averages at the cloud
 edges:
   - {name: east, devices: 3}    # east-0, east-1 and east-2
@@ -51,7 +51,7 @@ Keys are optional unless a table says *required*, and `null` unsets a value that
 | not wait for slow devices | [`quorum.devices`](#quorum) |
 | send fewer bytes | [`algorithm.name: ef-fedavg`](../algorithms.md#choosing-an-algorithm) |
 | compress the model's change otherwise | [`downlink.codec`](algorithm-details.md#codecs) |
-| hide the votes from the edge | [`privacy`](#privacy) |
+| hide the ballots from the edge | [`privacy`](#privacy) |
 | go on from a model, or train each night | [`start_from`; `repeat.at`](#several-runs) |
 """
 

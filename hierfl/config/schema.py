@@ -118,8 +118,8 @@ class Config(FormerConfigKeys):
         start_matching: with `position`, `start_from` and `repeat` take a model's tensors as they
             are; null: they match columns, words and classes by name, and keep the predictions.
         personal: name patterns of the parameters that each device trains and keeps for itself, such
-            as `["head.*"]`: they are not voted on, and never sent. The devices then evaluate the
-            models.
+            as `["head.*"]`: these parameters are in no ballot, and are never sent. The devices then
+            evaluate the models.
         device: where PyTorch computes gradients and evaluations: `auto`, `cpu`, `cuda`, `cuda:N` or
             `mps`, for all nodes or by node name (the others use the CPU). GPUs round differently
             from CPUs, so a run on GPUs ends with a different model hash.

@@ -147,15 +147,16 @@ class Algorithm(FormerAlgorithmKeys):
         batch_size: the number of samples in a device's minibatch: one number, or numbers by name or
             pattern, such as `{"*": 48, east-0: 8, west-*: 24}`. A device's name wins, or else the
             longest matching pattern; a device without either has 64.
-        edge_steps: the number of steps (votes at an edge) in a round.
+        edge_steps: the number of steps in a round. In each step, an edge combines its devices'
+            ballots into one decision.
         round_time: a duration, such as 10s, that replaces `edge_steps`: each edge takes as many
             steps as fit into it, at least one, and its report is normalized by the number of steps.
         rounds: the number of rounds (aggregations at the cloud) of the run.
         participation: the share of each edge's devices that take part in a round.
         selection: a function of your own, `module:function`, that chooses at most this share of an
             edge's devices for a round; null: they are drawn at random.
-        tie: the result of a tied vote: a random bit, no change (`zero`), or the last majority
-            (`keep`).
+        tie: the result of a tie in a majority vote: a random bit, no change (`zero`), or the last
+            majority (`keep`).
         largest_only: with `true`, `sparse-signsgd` and `sparseloco` send the largest coordinates of
             the whole model, as in their papers, and some parameters may never change; with
             `false`, a quarter of the coordinates sent is divided among all parameters.
@@ -336,7 +337,7 @@ class Quorum(ConfigSection):
     """How many children must answer to complete a step or a round, and timeouts in seconds.
 
     Attributes:
-        devices: the share of an edge's devices whose votes complete a step once its deadline has
+        devices: the share of an edge's devices whose ballots complete a step once its deadline has
             passed.
         edges: the share of the edges whose reports complete a round once its deadline has passed.
         step_timeout: the upper limit for the deadline of a step.
@@ -373,7 +374,7 @@ class Quorum(ConfigSection):
 
 
 class Failover(ConfigSection):
-    """Devices that lose their edge vote at another one, and rounds go on without lost nodes.
+    """Devices that lose their edge move to another edge, and rounds go on without lost nodes.
 
     Attributes:
         after: the seconds without its edge after which a device tries the other edges. An edge
@@ -413,7 +414,7 @@ DEFAULT_DELTA = 1e-5
 
 
 class Privacy(ConfigSection):
-    """Votes that an edge cannot read, and differential privacy of each sample of a device.
+    """Ballots that an edge cannot read, and differential privacy of each sample of a device.
 
     With `epsilon` and `delta`, the whole run is (`epsilon`, `delta`)-differentially private: the
     device clips the gradient of each sample, and Gaussian noise is added to their sum.
@@ -651,13 +652,16 @@ class App(ConfigSection):
             `strategy`, the ServerApp sees the edges, which run a strategy; null: `strategy` if the
             app supports it, else `relay`.
         compress: whether models are compressed as by `Compressed`, without a change of the app.
-        one_bit: the same as by `OneBit`, which is coarse, and can multiply the error of a
-            regression. Compare it once with `compress`.
+        one_bit: whether models are compressed as by `OneBit`, which is coarse, and can multiply the
+            error of a regression. Compare the result once with a run that uses `compress`.
         exact_arrays: the names or positions of arrays that compression never rounds.
-        vote: whether each PyTorch optimizer that steps during a train message gets the mean
-            gradient of its cluster, at one bit per weight, as by `hierfl.optim.vote`.
-        votes_per_round: how often in a train message the nodes of an edge average the change of
-            their PyTorch weights, at one bit per weight; try 8. Null: never.
+        vote: whether the nodes of an edge take a mean vote in each step: each PyTorch optimizer
+            that steps during a train message gets the mean gradient of its cluster, at one bit per
+            weight, as by `hierfl.optim.vote`.
+        votes_per_round: turns on in-round averaging, which is an experiment: the nodes of an edge
+            average the change of their PyTorch weights this many times in a train message, at one
+            bit per weight. It adds traffic and can lower the accuracy, so compare the result with a
+            run without it; null: nodes do not average within a round.
     """
 
     path: ConfigPath
@@ -680,7 +684,7 @@ class App(ConfigSection):
 
     @property
     def vote_key(self) -> str:
-        """The key that makes the nodes vote; "" if none does."""
+        """The key that turns on a mean vote or in-round averaging; "" if neither is on."""
         if self.votes_per_round:
             return "app.votes_per_round"
         return "app.vote" if self.vote else ""
