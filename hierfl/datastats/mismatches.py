@@ -13,9 +13,14 @@ from hierfl.datastats.facts import Facts
 from hierfl.datastats.profile import MAX_PROFILED_COLUMNS, ColumnRange, ColumnRanges
 
 MIN_UNIT_FACTOR = 6.0
-"""The smallest factor that counts as another unit; the factor between g and m/s² is 9.8."""
+"""The smallest factor that counts as another unit; the factor between g and m/s² is 9.8.
+
+Another place or season can cause a smaller factor, so km/h against m/s (3.6) goes unnoticed.
+"""
 
 MIN_STUCK_ROWS = 64
+"""A working sensor may repeat a value for a while, so fewer equal rows cause no warning."""
+
 STUCK_FACTOR = 8
 """A stuck sensor repeats a value at least this many times as long as a working one."""
 

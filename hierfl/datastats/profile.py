@@ -30,7 +30,10 @@ BLOCK_ROWS = 64
 """The number of consecutive values whose median magnitude is one level of a column."""
 
 MAX_PROFILED_COLUMNS = 256
-"""Wider inputs are spectra or pixels rather than sensors, and get no ranges."""
+"""Inputs with more columns are spectra or pixels rather than sensors.
+
+They get no ranges, and so no warnings about units, swapped columns or stuck sensors.
+"""
 
 MAX_TIME_STEPS = 16
 """The number of different time steps that a profile keeps."""

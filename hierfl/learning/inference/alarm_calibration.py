@@ -35,6 +35,15 @@ MAX_FITTED_VALUES = 2_000_000
 
 BATCH_SIZE = 64
 
+DRIFT_ALARM_FACTOR = 3
+"""Users are warned of drift if the latest samples have this many times the expected alarms.
+
+A threshold comes from the few highest scores, so chance alone can triple the share of alarms.
+"""
+
+DRIFT_EXTRA_ALARMS = 5
+"""The further alarms that cause no warning of drift, since a small count varies by chance."""
+
 
 @dataclass(frozen=True)
 class AlarmCalibration:
@@ -166,7 +175,7 @@ def calibrate_alarms(
 
 def _describe_drift(alarms: int, count: int, false_alarms: float) -> str:
     """Return a warning if the latest samples have more alarms than chance explains; else ""."""
-    if alarms <= 3 * false_alarms * count + 5:
+    if alarms <= DRIFT_ALARM_FACTOR * false_alarms * count + DRIFT_EXTRA_ALARMS:
         return ""
     return (
         f"the training rows drift: a threshold from the earlier ones raises the alarm for "

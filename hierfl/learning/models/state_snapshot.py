@@ -23,7 +23,11 @@ from torch import nn
 from torch.utils.data import Dataset
 
 MAX_COPIED_BYTES = 1 << 26
-"""A snapshot copies buffers, and this much of other tensors: frozen ones may fill the memory."""
+"""The bytes (64 MiB) of large tensors other than buffers that a trial can copy and restore.
+
+There is a limit because a frozen model may fill the memory. If more bytes than this have changed,
+`StateWatcher` names all changes, without trying whether a result depends on them.
+"""
 
 MAX_ITEMS = 1000
 """Of a longer list or dict, such as a vocabulary, only the length is recorded, unless a
@@ -33,8 +37,14 @@ MAX_FOLLOWED_VALUES = 200
 """So many tensors, containers and objects below one attribute are recorded: they may be data."""
 
 MAX_COMPARED_BYTES = 1 << 14
+"""The size (16 KiB) up to which a tensor is always copied, and compared value by value.
+
+A larger tensor counts as changed if PyTorch has counted a write, or if one of `SAMPLED_VALUES`
+differs. That keeps the check of each round cheap. Only a thorough check reads all values.
+"""
+
 SAMPLED_VALUES = 128
-"""Of a larger tensor, about so many values are compared, unless PyTorch has counted a write."""
+"""About this many values of a large tensor are compared, to find writes through `.data`."""
 
 HOOKS = "(hooks)"
 """Ends the name of a module's hooks. They are undone with other changes, but never reported."""

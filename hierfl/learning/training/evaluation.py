@@ -68,13 +68,19 @@ MIN_EVALUATION_BATCH_SIZE = 64
 """The smallest batch size of an evaluation."""
 
 MAX_CHECKED_SAMPLES = 64
-"""The maximum number of samples with which metrics are checked before a run."""
+"""The number of samples with which metrics are tried before a run, and compared in `TrialSums`.
+
+A check evaluates these samples several times, so it cannot afford all held-out samples.
+"""
 
 MAX_THRESHOLD_SAMPLES = 5000
 """The maximum number of samples per device from which the anomaly threshold is computed."""
 
 MAX_RESTORED_BYTES = 1 << 20
-"""An evaluation can undo changes to all buffers, and to this much of a model's other tensors."""
+"""The bytes (1 MiB) of large tensors other than buffers whose changes an evaluation can undo.
+
+The limit is lower than a trial's, because every evaluation copies these tensors.
+"""
 
 PROBED_SAMPLES = 8
 

@@ -22,7 +22,10 @@ from hierfl.protocol.model_warnings import OWN_LOOP_HINT
 from hierfl.units import join_names
 
 MAX_REBUILT_BYTES = 1 << 27
-"""A model with larger parameters is not built a second time: it might not fit into the memory."""
+"""The size of the parameters (128 MiB) above which a model is not built again, and not checked.
+
+A second model of this size might not fit into the memory.
+"""
 
 DIFFERENT_MODEL_WARNING = (
     "the saved model gives other metrics than the one that was trained and evaluated, which has "

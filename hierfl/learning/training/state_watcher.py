@@ -3,6 +3,19 @@
 hierfl sends, checkpoints and saves only these parameters and buffers. Any other state drifts apart
 between the nodes, and the saved model lacks it. That does no harm if no result depends on it, as
 with a cache. The checks compare the state, and never read the code.
+
+The checks run in each round, so they must be cheap, and they have these limits:
+
+- In a tensor above `MAX_COMPARED_BYTES`, a few values that are written through `.data` may be found
+  only at the end of the run.
+- State that only some steps read, such as the counter of a penalty in every tenth step, can be
+  missed.
+- A harmless cache may be named together with the state of its module. A cache is also named if the
+  loss draws from a generator of the user's own, if more than `MAX_COPIED_BYTES` have changed, or if
+  the cache is above `MAX_COMPARED_BYTES`, is filled in place, and cannot begin with zeros.
+- Gradients, and a sample of the trained parameters, are checked in one step of each round; with
+  differential privacy, only before the run. A single write in another step is missed.
+- Global numbers and the user's random generators are not compared, and globals are not restored.
 """
 
 from __future__ import annotations
@@ -38,7 +51,10 @@ from hierfl.protocol.model_warnings import OWN_LOOP_HINT
 from hierfl.units import join_names
 
 SAMPLED_WEIGHTS = 32
-"""So many values of each trained parameter are compared before and after a step."""
+"""About this many values of each trained parameter are compared before and after a step.
+
+A comparison of all values would need a copy of the whole model.
+"""
 
 _GLOBAL_PREFIX = "the global "
 

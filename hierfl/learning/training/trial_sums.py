@@ -20,6 +20,9 @@ from hierfl.learning.training.tasks import Task
 
 log = logging.getLogger(__name__)
 
+MAX_SUM_DIFFERENCE = 1e-3
+"""The relative difference up to which two sums count as equal, since rounding can cause it."""
+
 
 class TrialSums:
     """The loss and the sums of a task's `metrics` on a few prepared samples.
@@ -42,11 +45,13 @@ class TrialSums:
         }
 
     def differ_in(self, task: Task, model: FlatModel) -> bool:
-        """Return whether a task and a model, as they are now, give other sums by over 0.1%."""
+        """Return whether a task and a model, as they are now, give other sums than before."""
         sums = self._compute_sums(task, model)
         for name, former in self._sums.items():
             value = sums.get(name, former)
-            if value.shape != former.shape or not value.allclose(former, rtol=1e-3, atol=1e-6):
+            if value.shape != former.shape or not value.allclose(
+                former, rtol=MAX_SUM_DIFFERENCE, atol=1e-6
+            ):
                 log.info("the sum %r of a few samples differs", name)
                 return True
         return False
