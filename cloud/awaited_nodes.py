@@ -16,7 +16,10 @@ from hierfl.telemetry.presence import ChildPresence
 from hierfl.units import format_count, format_time, join_names
 
 NOTIFY_DELAY_S = 5.0
-"""Seconds that a node's state must last before users are notified of it."""
+"""Seconds that a node's state must last before users are notified of it.
+
+A node that reconnects at once thus causes no alert.
+"""
 
 
 def describe_awaited_nodes(state: RunState, folder: Path, now: float) -> tuple[str, ...]:

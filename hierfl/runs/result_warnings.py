@@ -31,7 +31,10 @@ WARNING_PREFIX = "warning: "
 
 MAX_WARNINGS = 100
 MAX_SIMILAR_WARNINGS = 5
-"""The most warnings that are kept: in all, and among warnings that differ only in their numbers."""
+"""The most warnings that are kept: in all, and among warnings that differ only in their numbers.
+
+The limits keep the list readable if a fault recurs in each round or at each node.
+"""
 
 OVERFLOW_WARNING = "there were more warnings than are kept here; the cloud has printed them"
 
