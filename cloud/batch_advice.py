@@ -25,13 +25,19 @@ from hierfl.tls.policy import is_loopback_address
 T = TypeVar("T")
 
 MIN_MEASURED_ROUNDS = 3
-"""The fewest rounds for advice; with fewer, the warm-up or one disturbance would decide."""
+"""Advice needs three rounds; with fewer, the warm-up or one disturbance would decide."""
 
 MIN_TIME_RATIO = 1.5
-"""A device counts as slow if its gradients take this multiple of the faster devices' time."""
+"""A device counts as slow if its gradients take 1.5 times the faster devices' time.
+
+Below that ratio, a device is late for its link or its number of steps rather than for its batch.
+"""
 
 MIN_SAVED_SHARE = 0.1
-"""The advice is given only if it is expected to save this share of the run's time."""
+"""The advice is given only if it is expected to save more than a tenth of the run's time.
+
+The saving is an estimate from measured times, so a smaller saving is not worth new batch sizes.
+"""
 
 
 def advise_on_batch_sizes(
