@@ -256,8 +256,16 @@ def append_revocation(file: Path, serial: int, name: str) -> None:
     Raises:
         OSError: if the file cannot be written.
     """
-    lacks_newline = file.exists() and file.read_bytes()[-1:] not in (b"", b"\n")
-    with file.open("a", encoding="utf-8") as stream:
+    data = file.read_bytes() if file.exists() else b""
+    # The line must have the file's encoding: in a list that PowerShell has saved as UTF-16, a line
+    # of UTF-8 would revoke nobody.
+    encoding = detect_encoding(data)
+    lacks_newline = data.decode(encoding, "replace")[-1:] not in ("", "\n")
+    if encoding == "utf-8-sig":
+        encoding = "utf-8"
+    elif encoding in ("utf-16", "utf-32"):  # keep the byte order of the file's mark
+        encoding += "-le" if data.startswith(b"\xff") else "-be"
+    with file.open("a", encoding=encoding) as stream:
         stream.write("\n" * lacks_newline + f"{format_serial(serial)}  # {name}\n")
 
 

@@ -11,7 +11,7 @@ from hierfl.deploy.doctor import tls
 from hierfl.errors import LinkError
 from hierfl.tls.authority import make_certificates
 from hierfl.tls.policy import load_revocation_list
-from hierfl.tls.revocation import RevocationList
+from hierfl.tls.revocation import RevocationList, append_revocation
 
 SERIAL = 0x4F1A2B3C4D5E6F708192A3B4C5D6E7F809182736
 DIGITS = f"{SERIAL:X}"
@@ -131,3 +131,13 @@ def test_parents_and_doctor_check_the_list(tmp_path: Path) -> None:
         load_revocation_list(config(), complete=False),
     ):
         assert unknown is not None and unknown.is_revoked("kitchen", None)
+
+
+@pytest.mark.parametrize("ending", ["", "\r\n"])
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+def test_an_appended_serial_is_revoked_in_any_encoding(tmp_path, encoding, mark, ending) -> None:
+    revoked = listed(tmp_path, f"{mark}pi-2{ending}".encode(encoding), complete=False)
+    append_revocation(revoked.file, SERIAL, "pi-1")
+    assert revoked.is_revoked("pi-1", SERIAL) and revoked.is_revoked("pi-2", SERIAL + 1)
+    assert not revoked.is_revoked("pi-1", SERIAL + 1)
