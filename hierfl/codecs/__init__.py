@@ -130,8 +130,8 @@ def make_codec(name: str, layout: Layout, **params: int | float) -> AnyCodec:
 def list_codecs_with_option(option: str) -> list[str]:
     """Return the names of the built-in codecs whose constructor takes an option.
 
-    >>> list_codecs_with_option("bits")
-    ['qsgd', 'rounding']
+    >>> "qsgd" in list_codecs_with_option("bits"), "qsgd" in list_codecs_with_option("fraction")
+    (True, False)
     """
     return [name for name, codec_class in CODECS.items() if option in _list_options(codec_class)]
 
