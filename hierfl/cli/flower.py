@@ -130,17 +130,18 @@ def run(
         bool,
         typer.Option(
             "--vote",
-            help="At each step of a PyTorch optimizer, the nodes of an edge average their"
-            " gradients, at one bit per weight. For a fast local network; try"
-            " --votes-per-round first.",
+            help="Take a mean vote at each step of a PyTorch optimizer: the nodes of an edge"
+            " average their gradients, at one bit per weight. It needs a fast local network, can"
+            " lose accuracy if the edges' data differ, and can reveal samples to the edge.",
         ),
     ] = False,
     resume: Annotated[bool, typer.Option("--resume", help="Continue the run in --out.")] = False,
     votes_per_round: Annotated[
         int | None,
         make_count_option(
-            "N times in a round, the nodes of an edge average the change of their PyTorch weights,"
-            " at one bit per weight. Try 8 if their data differ; it can also lose accuracy."
+            "In-round averaging, an experiment: N times in a round (8, for example), the nodes of"
+            " an edge average the change of their PyTorch weights, at one bit per weight. It adds"
+            " bytes, can lose accuracy, and can reveal samples to the edge."
         ),
     ] = None,
 ) -> None:
@@ -320,7 +321,7 @@ def edge(
 
     Without that option, Flower's server sees an edge as one client with its clients' mean.
 
-    Anyone who reaches the port can join.
+    The port has no authentication: anyone who reaches it can read the model and send updates.
 
     Example: hierfl flower edge --listen [::]:9000 --server 127.0.0.1:8080 --each-client --compress
 

@@ -21,7 +21,12 @@ from hierfl.optim import step_watcher, voter
 from hierfl.optim.step_watcher import StepWatcher, WatchedParameter
 
 MAX_RESIDUAL_GROWTH = 50
-"""A LeNet's residual grows about tenfold when it leaves its first plateau, and then no more."""
+"""`--vote` warns if the rounding error (the residual) exceeds its first size by this factor.
+
+The residual must also set its second record at the end of a round, or else exceed the square of
+this factor. Sound training stays below that: a LeNet's residual grows about tenfold when it leaves
+its first plateau, and then no more. With too large a momentum, the residual keeps growing.
+"""
 
 
 class _ResidualWatcher(StepWatcher):

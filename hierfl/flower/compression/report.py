@@ -14,7 +14,11 @@ from hierfl.flower.compression.server_end import ServerEnd
 flower_log = logging.getLogger("flwr")  # the log that apps and scripts show
 
 LARGE_NOISE = 0.05
-"""Above this share of an array's standard deviation, its noise causes a warning."""
+"""Above this share of an array's standard deviation, its rounding noise causes a warning.
+
+Only `--one-bit` is checked, since it has no bound on its errors. Less noise is no proof of a good
+model: a few directions of the weights can decide the loss.
+"""
 
 MAX_NAMED_ARRAYS = 3
 

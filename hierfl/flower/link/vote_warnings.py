@@ -12,10 +12,17 @@ from enum import StrEnum
 from hierfl.link import link_pb2 as pb
 
 MIN_ROUNDED_STEPS = 6
-"""With fewer steps in a round, the rounding error of the last step costs about a point or more."""
+"""`--vote` warns if no node of a cluster takes this many steps in a round.
+
+With fewer steps, the rounding error of the last step costs about a point or more.
+"""
 
 MAX_MISPLACED_WEIGHT = 0.1
-"""The total variation distance between the nodes' shares of the steps and of the examples."""
+"""`--vote` warns if a larger share of a cluster's steps would have to move to follow the examples.
+
+That share is the total variation distance between the nodes' shares of the steps and of the
+examples. A mean vote gives each step the same weight, so it then departs from the strategy's mean.
+"""
 
 LONE_VOTE_REASON = (
     "without another node of its parent that trains, as when a strategy samples few nodes. Such a "
