@@ -43,7 +43,7 @@ from hierfl.telemetry.costs import CostReporter
 from hierfl.telemetry.progress import CostsMessage, encode_progress_json
 from hierfl.tls.policy import load_identity, warn_of_expiry
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("hierfl.deploy.flower_app.client")  # users filter logs by this name
 
 MIN_REVISION_RESTORING_ARRAYS = 4
 """The first protocol revision in which parents restore the arrays that a reply omits."""

@@ -30,7 +30,7 @@ from hierfl.checkpoint.state import Checkpoint, JsonValue
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.errors import CheckpointError
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("hierfl.deploy.flower_app.device_state")  # users filter logs by this name
 
 STATE_PART = "context"
 """The part of a device's checkpoints that has its `context.state`."""

@@ -47,7 +47,7 @@ from hierfl.membership.policy import count_needed_children
 from hierfl.telemetry.progress import AppTotals, LinkTraffic, StepDone, VotesCounted
 from hierfl.telemetry.tier_traffic import TierTraffic
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("hierfl.deploy.flower_app.edge")  # users filter logs by this name
 
 
 def run_app_edge(config: Config, name: str, state: Path) -> None:

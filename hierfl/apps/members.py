@@ -30,7 +30,7 @@ from hierfl.protocol.placement import DevicePlacement
 from hierfl.rounds.placer import DevicePlacer
 from hierfl.runs.participation import decode_absent_nodes, encode_absent_nodes
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("hierfl.deploy.flower_app.members")  # users filter logs by this name
 
 POLL_S = 0.5
 """Seconds between two looks at the children while a parent waits; a change wakes it at once."""
@@ -211,9 +211,11 @@ class PlacedDevices(_FailoverMembers):
         return devices
 
     def wait_before_retry(self, error: TooFewMembers) -> list[str]:
+        """Raise the error at once: only the edge's parent can place more devices here."""
         raise error
 
     def list_own_children(self) -> list[str]:
+        """Return the devices that the parent's placement puts at this edge."""
         return self._placement.list_devices(self._parent, self._own_devices)
 
     def _list_reported_children(self) -> Sequence[str]:

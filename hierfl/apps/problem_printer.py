@@ -19,7 +19,8 @@ from hierfl.link.vote_counts import is_passing_note
 from hierfl.runs.result_warnings import ResultWarnings
 from hierfl.telemetry.progress import DeviceStates, VotesCounted
 
-log = logging.getLogger(__name__)
+# Users filter logs by this name.
+log = logging.getLogger("hierfl.deploy.flower_app.problem_printer")
 
 
 def is_stderr_same_as_stdout() -> bool:

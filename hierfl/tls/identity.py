@@ -27,7 +27,7 @@ CA_COMMON_NAME = "hierfl CA"
 """The name in the certificate of a federation's CA."""
 
 EXPIRY_WARNING_PERIOD = timedelta(days=30)
-"""A certificate that expires within this time gets a warning."""
+"""A certificate that expires within this time gets a warning, so that its owner can renew it."""
 
 
 class CertificateNotYetValid(ConfigError):

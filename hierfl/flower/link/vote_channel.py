@@ -23,7 +23,7 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.loop import SIGNAL_POLL_S
 from hierfl.process.log_throttle import warn_once
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("hierfl.link.vote_channel")  # users filter logs by this name
 
 MAX_VOTERS = 1 << 20
 """More nodes than any parent has."""

@@ -40,7 +40,7 @@ from hierfl.membership.states import MemberStanding
 from hierfl.process.log_throttle import warn_once
 from hierfl.units import format_latency, join_names
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("hierfl.link.vote_exchange")  # users filter logs by this name
 
 REVIEW_INTERVAL_S = 0.2
 """Seconds between two looks at the nodes for which a ballot waits."""
