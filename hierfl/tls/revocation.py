@@ -15,7 +15,7 @@ from typing import NamedTuple
 from unicodedata import normalize
 
 from hierfl.encoding import detect_encoding
-from hierfl.errors import LinkError
+from hierfl.errors import ConfigError, LinkError
 
 REVOCATION_FILE_NAME = "revoked"
 """The name of the revocation list in the certificate folder."""
@@ -255,12 +255,18 @@ def append_revocation(file: Path, serial: int, name: str) -> None:
 
     Raises:
         OSError: if the file cannot be written.
+        ConfigError: if the file mixes encodings, so that a further line would revoke nobody.
     """
     data = file.read_bytes() if file.exists() else b""
     # The line must have the file's encoding: in a list that PowerShell has saved as UTF-16, a line
     # of UTF-8 would revoke nobody.
     encoding = detect_encoding(data)
-    lacks_newline = data.decode(encoding, "replace")[-1:] not in ("", "\n")
+    try:  # in UTF-16 and UTF-32, a stray byte would shift all that follows
+        text = data.decode(encoding, "replace" if encoding == "utf-8-sig" else "strict")
+    except UnicodeDecodeError:
+        problem = "its last lines have another encoding than its first"
+        raise ConfigError(str(file), problem, "Write them again, and save it as UTF-8.") from None
+    lacks_newline = text[-1:] not in ("", "\n")
     if encoding == "utf-8-sig":
         encoding = "utf-8"
     elif encoding in ("utf-16", "utf-32"):  # keep the byte order of the file's mark

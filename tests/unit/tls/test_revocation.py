@@ -8,7 +8,7 @@ import pytest
 
 from hierfl.config import Config, load_config
 from hierfl.deploy.doctor import tls
-from hierfl.errors import LinkError
+from hierfl.errors import ConfigError, LinkError
 from hierfl.tls.authority import make_certificates
 from hierfl.tls.policy import load_revocation_list
 from hierfl.tls.revocation import RevocationList, append_revocation
@@ -141,3 +141,11 @@ def test_an_appended_serial_is_revoked_in_any_encoding(tmp_path, encoding, mark,
     append_revocation(revoked.file, SERIAL, "pi-1")
     assert revoked.is_revoked("pi-1", SERIAL) and revoked.is_revoked("pi-2", SERIAL + 1)
     assert not revoked.is_revoked("pi-1", SERIAL + 1)
+
+
+def test_nothing_is_appended_to_a_list_of_mixed_encodings(tmp_path) -> None:
+    mixed = "pi-2".encode("utf-16") + b"\nAB"
+    revoked = listed(tmp_path, mixed, complete=False)
+    with pytest.raises(ConfigError, match="another encoding"):
+        append_revocation(revoked.file, SERIAL, "pi-1")
+    assert revoked.file.read_bytes() == mixed
