@@ -18,7 +18,6 @@ from hierfl.algorithms.schedule import LearningRateSchedule
 from hierfl.checkpoint.store import RunCheckpoints
 from hierfl.cloud.adaptation import adapt_on_devices
 from hierfl.cloud.evaluation import ModelEvaluation, ModelEvaluator
-from hierfl.cloud.flower_strategy.aggregation import FlowerAggregation
 from hierfl.cloud.initial_state import CloudInitialState
 from hierfl.cloud.latest_model import LatestModelWriter
 from hierfl.cloud.metrics import Figures
@@ -299,6 +298,9 @@ def _choose_aggregation(
     """Return the weighted mean, or `cloud.strategy` as it was at the start of the state's round."""
     if config.cloud.strategy is None:
         return WeightedMean()
+    # Only a cloud with a strategy needs the support for Flower code, which takes time to import.
+    from hierfl.cloud.flower_strategy.aggregation import FlowerAggregation
+
     return FlowerAggregation(
         config,
         initial.model,
