@@ -109,7 +109,7 @@ def show_timeline(picture: Path) -> None:
 PICTURES: dict[str, Callable[[Path], None]] = {
     "docs/page.png": show_failover,
     "docs/timeline.png": show_timeline,
-    "docs/flower/tutorial-flower.png": partial(follow_tutorial, "votes.png"),
+    "docs/flower/tutorial-flower.png": partial(follow_tutorial, "averaging.png"),
     "docs/tutorial-paper.png": partial(follow_tutorial, "runs/study/accuracy.png"),
     "examples/sensors/ten-days.png": run_ten_days,
 }

@@ -429,7 +429,7 @@ def docs(
         text = re.sub(r"(?m)^<!-- .* -->$", "", pages[name])  # marks for tests
         typer.echo_via_pager(expand_reference(text))
     else:
-        raise ConfigError(page, "no such page", f"The pages are {', '.join(pages)}.")
+        raise ConfigError(page, "no such page", f"The pages are {', '.join(sorted(pages))}.")
 
 
 def _find_page_name(page: str) -> str:

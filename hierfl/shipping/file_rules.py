@@ -5,7 +5,7 @@ or exports files walks them with `project_files` or `data_files`, and both ask `
 
 What is certain comes first: a private key, this command's topology, a node's data. All else that
 keeps a file at home is a guess, which a pattern of `include_files` overrides by spelling out the
-name that was guessed about. docs/security.md gives the rules.
+name that was guessed about. docs/reference/privacy.md gives the rules.
 """
 
 from __future__ import annotations
