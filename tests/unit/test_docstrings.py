@@ -53,6 +53,8 @@ def test_public_methods_are_described() -> None:
         if isinstance(method, ast.FunctionDef | ast.AsyncFunctionDef)
         and not method.name.startswith("_")
         and method.name not in implemented
-        and not is_described(node.name, method.name)
+        and (node.name, method.name) not in described
+        # Two modules may have a class of the same name, so take the bases from the class itself.
+        and not any(is_described(name_of(base), method.name) for base in node.bases)
     ]
     assert missing == []
