@@ -14,6 +14,7 @@ from hierfl.learning.adaptation.new_device import make_new_device_config
 from hierfl.preflight.describe import print_config_summary
 from hierfl.protocol.adaptation_sums import AdaptationSums
 from hierfl.runs.repeated import NextRun
+from tests.expected_warnings import NOTHING_HELD_OUT, expect_warnings
 from tests.truth.answers import run_command
 from tests.truth.sites import draw_rows, make_site_topology, read_description, write_rows
 
@@ -115,6 +116,7 @@ def test_repeated_runs_go_on_from_the_common_model(topology, tmp_path):
     check_odd_device_has_its_own_model(run)
 
 
+@expect_warnings(NOTHING_HELD_OUT)
 def test_without_held_out_samples_devices_keep_the_common_model(topology, tmp_path, capsys):
     run = hierfl.run(topology.replace("data.validation=0"), out=tmp_path / "run")
     assert "no comparison from 3 of 3 devices" in capsys.readouterr().out

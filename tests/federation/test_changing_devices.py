@@ -24,6 +24,7 @@ from hierfl.protocol.messages import BaseAck
 from hierfl.rounds.evaluation_history import GroupEvaluation
 from hierfl.runs.coverage import Coverage
 from hierfl.runs.repeated import NextRun
+from tests.expected_warnings import ABSENT_NODES, expect_warnings
 
 SAMPLES = {"a": 10, "b": 30, "c": 20}
 ONE_EDGE = "edges=[{name: e, devices: [a, b]}]"
@@ -143,6 +144,7 @@ def choose_edge(*, device, round, edges, **others):
 
 
 @pytest.mark.parametrize("tree", MOVING_TREES)
+@expect_warnings(ABSENT_NODES)
 def test_moves_change_neither_the_best_model_nor_the_patience(tmp_path, losses, tree):
     losses.update(a=[None, 1, 2, 2, 2, 2], b=[None, 3, 4, 4, 4, 4], c=[None, 5, 4, 4, 4, 4])
     summary = train(tmp_path, losses, tree, MOVES, "evaluate.patience=3")

@@ -14,13 +14,26 @@ from hierfl.learning.data.dataset_classes import match_dataset_classes
 from hierfl.learning.inference.evaluate_files import evaluate_saved_model
 from hierfl.rounds.enrolment import describe_incompatibility
 from tests.class_loaders import NAMES, Moves, make_topology, read_answers
+from tests.expected_warnings import (
+    LACKING_CLASSES,
+    RENUMBERED_CLASSES,
+    SAME_DATA,
+    UNCOVERED_CLASS,
+    UNUSED_LOADER_SETTING,
+    UNUSUAL_PRIVATE_DATA,
+    expect_warnings,
+)
 
 SORTED = [3, 1, 2, 0]
 SORTED_TEXT = "0 'lie', 1 'run', 2 'sit'"
+PARTITION_WARNINGS = {"own": [SAME_DATA], "iid": []}
+"""The loaders give all devices the same samples, unless hierfl partitions the samples."""
 
 
-def train(topology, out):
-    hierfl.run(topology, out=out, progress=False)
+def train(topology, out, *warnings):
+    """Run a topology that must cause exactly these warnings, and return the model's answers."""
+    with expect_warnings(*warnings):
+        hierfl.run(topology, out=out, progress=False)
     return read_answers(out)
 
 
@@ -29,7 +42,8 @@ def train(topology, out):
 @pytest.mark.some(2)
 def test_classes_keep_their_numbers_even_without_samples(tmp_path, caplog, partition, form):
     topology = make_topology(partition, form=form, absent=["run"]) | {"loss": {"balance": True}}
-    answers = train(topology, tmp_path)
+    loader_warnings = [UNUSED_LOADER_SETTING] if form == "wrapped" else []
+    answers = train(topology, tmp_path, *PARTITION_WARNINGS[partition], *loader_warnings)
     assert [answers[0], *answers[2:]] == [0, 2, 3]
     model = hierfl.load_model(tmp_path)
     assert list(model.facts.labels) == NAMES
@@ -44,20 +58,22 @@ def test_classes_keep_their_numbers_even_without_samples(tmp_path, caplog, parti
 def test_nodes_that_disagree_are_matched_by_name(tmp_path, caplog, form, privacy):
     nodes = {"a": {"classes": NAMES[1:]}, "b": {"classes": NAMES[::-1]}}
     topology = make_topology(form=form, nodes=nodes) | {"loss": {"balance": True}}
-    assert train(topology | {"privacy": privacy}, tmp_path) == SORTED
+    warnings = RENUMBERED_CLASSES, UNUSUAL_PRIVATE_DATA if privacy else UNCOVERED_CLASS
+    assert train(topology | {"privacy": privacy}, tmp_path, *warnings) == SORTED
     assert SORTED_TEXT in caplog.text
     assert all(hierfl.load_model(tmp_path).facts.counts)
 
 
 def test_parts_of_one_node_are_matched_by_name(tmp_path, caplog):
-    assert train(make_topology("iid", form="parts"), tmp_path) == [0, 1, 2, 3]
+    topology = make_topology("iid", form="parts")
+    assert train(topology, tmp_path, UNUSED_LOADER_SETTING, RENUMBERED_CLASSES) == [0, 1, 2, 3]
     assert json.loads((tmp_path / "model.json").read_text())["metrics"]["accuracy"] == 1
     assert "renumbered by name, in the order 0 'walk'" in caplog.text
 
 
 def test_a_node_without_names_trains_with_data_sets_that_have_them(tmp_path, caplog):
     topology = make_topology(form="classes", nodes={"b": {"form": "numbers"}})
-    assert train(topology, tmp_path) == [0, 1, 2, 3]
+    assert train(topology, tmp_path, SAME_DATA, "do not name their classes") == [0, 1, 2, 3]
     assert "some nodes do not name their classes" in caplog.text
 
 
@@ -68,42 +84,47 @@ def test_a_model_needs_no_outputs_for_last_classes_without_samples(tmp_path, par
     topology = make_topology(partition, form="classes", absent=NAMES[2:]) | {"task": task}
     topology |= {"model": {topology["model"]: {"width": 2}}}
     topology["loss"] = {"balance": task == "classification"}
-    assert train(topology, tmp_path)[:2] == [0, 1]
+    assert train(topology, tmp_path, *PARTITION_WARNINGS[partition])[:2] == [0, 1]
     assert list(hierfl.load_model(tmp_path).predict(3 * torch.eye(4)[:2])) == NAMES[:2]
 
 
 def test_nodes_that_share_data_take_the_clouds_order(tmp_path, caplog):
     topology = make_topology("dirichlet", form="ordered")
-    train(topology, tmp_path / "equal")
+    train(topology, tmp_path / "equal", LACKING_CLASSES)
     topology = make_topology("dirichlet", form="ordered", nodes={"b": {"classes": NAMES[::-1]}})
-    train(topology, tmp_path / "other")
+    train(topology, tmp_path / "other", LACKING_CLASSES)
     assert "b: its classes are renumbered, in the order 0 'walk'" in caplog.text
     assert len({file.read_bytes() for file in tmp_path.glob("*/model.safetensors")}) == 1
 
 
 @pytest.mark.parametrize(
-    ("options", "warns"),
-    [({}, False), ({"nodes": {"a": {"classes": NAMES[::-1]}}}, True), ({"form": "parts"}, True)],
+    ("options", "warnings"),
+    [
+        ({}, []),
+        ({"nodes": {"a": {"classes": NAMES[::-1]}}}, ["matched by number", UNCOVERED_CLASS]),
+        ({"form": "parts"}, ["matched by number", UNUSED_LOADER_SETTING]),
+    ],
 )
-def test_sorted_runs_warn_of_classes_that_share_a_number(tmp_path, caplog, options, warns):
+def test_sorted_runs_warn_of_classes_that_share_a_number(tmp_path, caplog, options, warnings):
     topology = make_topology(**{"form": "classes"} | options)
     topology["data"]["class_order"] = "sorted"
-    train(topology, tmp_path)
+    train(topology, tmp_path, SAME_DATA, *warnings)
     assert hierfl.load_model(tmp_path).facts.labels == (0, 1, 2, 3)
-    assert ("matched by number" in caplog.text) == warns
+    assert ("matched by number" in caplog.text) == bool(warnings)
 
 
 @pytest.mark.parametrize("partition", ["own", "iid"])
 def test_start_from_keeps_its_order_unless_told_otherwise(tmp_path, caplog, partition):
-    train(make_topology(partition), tmp_path / "first")
+    train(make_topology(partition), tmp_path / "first", *PARTITION_WARNINGS[partition])
+    warnings = [SAME_DATA, UNCOVERED_CLASS] if partition == "own" else []
     topology = make_topology(partition, classes=NAMES[::-1]) | {
         "start_from": str(tmp_path / "first")
     }
     topology["algorithm"]["lr"] = 1e-6
-    assert train(topology, tmp_path / "kept") == [0, 1, 2, 3]
+    assert train(topology, tmp_path / "kept", RENUMBERED_CLASSES, *warnings) == [0, 1, 2, 3]
     assert "set data.class_order: loader" in caplog.text
     topology["data"]["class_order"] = "loader"
-    assert train(topology, tmp_path / "changed") == [3, 2, 1, 0]
+    assert train(topology, tmp_path / "changed", *warnings) == [3, 2, 1, 0]
 
 
 @pytest.mark.parametrize(("before", "now"), [*permutations(["numbers", "classes"])])

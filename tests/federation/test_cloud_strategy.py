@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -27,6 +28,12 @@ from hierfl.planning.plan import resolve_config
 from hierfl.runs.folder import change_run_config
 from hierfl.shipping.project_files import list_project_files
 from hierfl.shipping.requirements import needs_torch
+from tests.expected_warnings import (
+    LACKING_CLASSES,
+    NO_BETTER_THAN_BASELINE,
+    allow_warnings,
+    expect_warnings,
+)
 from tests.federation import strategy_project as project
 
 OWN = f"{project.__name__}:"
@@ -109,6 +116,7 @@ def train_by_hand(strategy):
         ("Krum", {}),
     ],
 )
+@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE)
 def test_the_model_is_that_of_a_plain_loop(train, warned, name, options):
     run = train({name: options}, "algorithm.momentum=0")
     expected = train_by_hand(getattr(flower, name)(**options))
@@ -148,6 +156,7 @@ REGION = "edges=[{name: r, rounds: 2, edges: [{name: a, devices: 3}]}, {name: e,
     ],
     ids=lambda sets: sets[0][:36],
 )
+@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE)
 def test_fedavg_gives_the_default_model_with_the_same_bytes(train, warned, sets):
     default = train(None, *sets)
     fedavg = train("FedAvg", *sets)
@@ -156,6 +165,8 @@ def test_fedavg_gives_the_default_model_with_the_same_bytes(train, warned, sets)
     assert not warned.lines
 
 
+@allow_warnings(NO_BETTER_THAN_BASELINE)
+@expect_warnings(LACKING_CLASSES)
 def test_an_object_sees_whole_unquantized_models_and_its_metrics_are_written(train):
     strategy = project.Recorder()
     run = train(strategy, MIXED, REGION, "downlink.codec=sign")
@@ -174,6 +185,7 @@ def test_an_object_sees_whole_unquantized_models_and_its_metrics_are_written(tra
 
 
 @pytest.mark.medium
+@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE, "it samples edges")
 def test_a_topology_with_an_object_gives_the_same_model_again(tmp_path):
     topology = hierfl.Topology(KEYS, cloud={"strategy": flower.FedAdam(fraction_train=0.6)})
     first, second = (hierfl.run(topology, out=tmp_path / name, progress=False) for name in "ab")
@@ -198,8 +210,16 @@ def test_a_topology_with_an_object_gives_the_same_model_again(tmp_path):
         ({project.ModelShifter: {"shift": -1}}, [MIXED], "running_var"),
     ],
 )
+@allow_warnings(
+    LACKING_CLASSES,
+    NO_BETTER_THAN_BASELINE,
+    "round \\d is lost",
+    "it moves statistics",
+    "its values for .* have no effect",
+)
 def test_what_has_no_effect_is_said_once(train, warned, strategy, sets, words):
-    train(strategy, *sets)
+    with expect_warnings(re.escape(words)):
+        train(strategy, *sets)
     assert sum(words in line for line in warned.lines) == 1
 
 

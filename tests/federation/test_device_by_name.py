@@ -9,6 +9,7 @@ import pytest
 from hierfl import load_model, run
 from hierfl.cli import results
 from hierfl.errors import ConfigError
+from tests.expected_warnings import DIFFERENT_UNITS, expect_warnings
 from tests.federation.offset_sensors import write_offset_sensors
 
 ROWS_OF_B = {"level": [29, 31]}
@@ -52,6 +53,7 @@ def test_another_model_is_never_taken_instead(settings):
 
 
 @pytest.mark.medium
+@expect_warnings(DIFFERENT_UNITS)
 def test_devices_without_own_parts_have_the_common_model(settings):
     settings["data"]["standardize"] = "federation"
     run(settings | {"evaluate": {"keep_best": True}}, out="run", progress=False)

@@ -8,6 +8,7 @@ from hierfl import load_model, run
 from hierfl.config import make_config
 from hierfl.config.formats import convert_for_nodes
 from hierfl.learning.inference.export import export_model
+from tests.expected_warnings import DIFFERENT_UNITS, NO_BETTER_THAN_BASELINE, allow_warnings
 from tests.federation.offset_sensors import OFFSETS, write_offset_sensors
 
 
@@ -40,6 +41,7 @@ def test_device_models_have_their_scaling_and_others_warn(topology, tmp_path, ca
 
 
 @pytest.mark.slow
+@allow_warnings(DIFFERENT_UNITS, NO_BETTER_THAN_BASELINE)
 def test_a_personal_batch_norm_keeps_the_mean_of_its_device(topology, tmp_path):
     topology["data"]["standardize"] = "none"
     topology |= {

@@ -4,9 +4,11 @@ import numpy as np
 
 import hierfl
 from hierfl.config import load_config
+from tests.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
 from tests.unit.learning.split_tables import LOG, NOISE, TIMES, write_log
 
 
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_summary_and_report_name_each_kind_of_split(tmp_path):
     write_log(tmp_path / "logger" / "rows.csv", np.arange(400), NOISE, time=TIMES)
     write_log(tmp_path / "survey" / "rows.csv", np.arange(500, 580), NOISE)

@@ -6,6 +6,7 @@ from torch import nn
 
 import hierfl
 from hierfl.errors import ConfigError
+from tests.expected_warnings import RENUMBERED_CLASSES, SAME_DATA, expect_warnings
 
 HERE = "tests.federation.test_seen_classes"
 LABELS = ["walk", "jump", "run", "idle"]
@@ -47,14 +48,15 @@ def make_topology(width, **data):
     ],
 )
 def test_the_former_numbering_is_used_and_named(tmp_path, partition, keys):
-    run, former = (
-        hierfl.run(
-            make_topology(3, partition={"kind": partition}, class_order=order) | keys,
-            out=tmp_path / str(order),
-            progress=False,
+    with expect_warnings(RENUMBERED_CLASSES, *([SAME_DATA] if partition == "own" else [])):
+        run, former = (
+            hierfl.run(
+                make_topology(3, partition={"kind": partition}, class_order=order) | keys,
+                out=tmp_path / str(order),
+                progress=False,
+            )
+            for order in (None, "sorted")
         )
-        for order in (None, "sorted")
-    )
     assert run.summary["model_sha256"] == former.summary["model_sha256"]
     assert "0 'idle', 1 'run', 2 'walk', since the model" in " ".join(run.summary["conversions"])
     answers = hierfl.load_model(run.folder).predict(np.eye(4, dtype="float32")[SEEN])

@@ -9,6 +9,7 @@ from torch import nn
 
 import hierfl
 from tests.class_loaders import make_topology
+from tests.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
 
 
 class InPlace(nn.Linear):
@@ -26,6 +27,7 @@ def load():
     return [(part[:, :3], (part[:, 0] > 0).long()) for part in table.split(30)]
 
 
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_batches_are_contiguous_copies(tmp_path):
     hierfl.run(make_topology("iid", __name__), out=tmp_path, progress=False)
     model = build()

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.expected_warnings import NO_BETTER_THAN_BASELINE, NOTHING_HELD_OUT, allow_warnings
 from tests.manual.pages import BENCHMARKS, MANUAL
 from tests.manual.reader import Reader, is_shown
 from tests.unit.conftest import Run, hierfl, quiet  # noqa: F401
@@ -35,6 +36,7 @@ def mark_typed_page(page: Path) -> list[pytest.MarkDecorator]:
         for page in MANUAL
     ],
 )
+@allow_warnings(NO_BETTER_THAN_BASELINE, NOTHING_HELD_OUT)  # of the short runs that a page assumes
 def test_the_commands_of_a_manual_page_run(page: Path, in_a_hurry: bool, hierfl: Run) -> None:  # noqa: F811
     sys.path.insert(0, str(Path.cwd()))  # as in an interpreter that is started here
     Reader(hierfl, in_a_hurry).read(page.read_text())

@@ -11,6 +11,7 @@ from hierfl import load_model
 from hierfl.config import load_config
 from hierfl.process.ports import PortReservations
 from hierfl.runs.kept_models import trace_model_folder
+from tests.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
 from tests.system.garden import TOPOLOGY, write
 from tests.system.harness import LIMIT_S, started, wait_until
 
@@ -57,6 +58,7 @@ def test_edges_save_the_model_without_pytorch(partition, start, tmp_path):
         assert load_model(folder).predict(rows) == load_model(tmp_path / "runs").predict(rows)
 
 
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_a_cloud_without_its_runs_stops_and_its_advice_works(start, tmp_path):
     """Only the device still has the model."""
     topology = load_config(tmp_path / "t.yaml", ["runtime=memory"])
@@ -74,6 +76,7 @@ def test_a_cloud_without_its_runs_stops_and_its_advice_works(start, tmp_path):
     assert load_model(tmp_path / "runs").config.start_from == copy / "model.safetensors"
 
 
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_replacing_the_model_of_a_single_run_stays_with_the_result(start, tmp_path):
     topology = load_config(tmp_path / "t.yaml", ["runtime=memory", "repeat=null"])
     earlier = hierfl.run(topology, out=tmp_path / "single", progress=False)
@@ -86,6 +89,7 @@ def test_replacing_the_model_of_a_single_run_stays_with_the_result(start, tmp_pa
 
 
 @pytest.mark.parametrize("keys", [["adapt={}"], ["personal=['*.bias']"], []])
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_a_late_nodes_model_is_kept_and_a_cloud_with_runs_goes_on_from_it(keys, start, tmp_path):
     """The new cloud has trained a run of its own before the device comes back."""
     options = [f"--set={key}" for key in keys]

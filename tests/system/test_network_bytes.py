@@ -15,6 +15,7 @@ import yaml
 from benchmarks._capture import capture_packets, count_port_bytes
 from hierfl import run
 from hierfl.preflight.describe import print_config_summary
+from tests.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
 from tests.system.harness import hierfl, summary
 
 
@@ -65,6 +66,7 @@ def write_project(keys: dict, has_tls: bool) -> None:
 @pytest.mark.medium
 @pytest.mark.parametrize("has_tls", [True, False], ids=["tls", "plain"])
 @pytest.mark.parametrize("case", CASES)
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_each_link_agrees_with_the_kernel(case, has_tls, tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     write_project(CASES[case], has_tls)

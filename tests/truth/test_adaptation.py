@@ -10,6 +10,7 @@ from sklearn import metrics
 from sklearn.linear_model import LinearRegression, LogisticRegression
 
 import hierfl
+from tests.expected_warnings import NO_BETTER_THAN_BASELINE, UNCOVERED_CLASS, allow_warnings
 from tests.truth.answers import run_command
 from tests.truth.sites import draw_rows, make_site_topology, read_description, write_rows
 
@@ -34,6 +35,7 @@ def score_model(model, rows):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("task", TASKS)
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_devices_that_contradict_each_other_are_as_good_as_alone(task, tmp_path):
     devices = draw_devices(CONTRADICTING, 400, task)
     topology = make_site_topology(tmp_path, devices, task)
@@ -49,6 +51,7 @@ def test_devices_that_contradict_each_other_are_as_good_as_alone(task, tmp_path)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", TASKS)
+@allow_warnings(UNCOVERED_CLASS)
 def test_devices_with_few_similar_samples_are_as_good_as_pooled(task, tmp_path):
     weights = np.linspace(-1, 1, 10)
     devices = draw_devices(dict.fromkeys("abcdefg", weights), 30, task)
@@ -64,6 +67,7 @@ def test_devices_with_few_similar_samples_are_as_good_as_pooled(task, tmp_path):
 
 
 @pytest.mark.slow
+@allow_warnings(UNCOVERED_CLASS)
 def test_a_linear_model_on_few_similar_samples_is_as_good_as_pooled(tmp_path):
     """With the 100 steps of the other tests, the common model has not converged."""
     weights = np.linspace(-1, 1, 10)
@@ -79,6 +83,7 @@ def test_a_linear_model_on_few_similar_samples_is_as_good_as_pooled(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_labels_that_are_noise_score_at_chance_and_show_no_gain(tmp_path):
     """The best of three would score about 0.6 on 20 samples."""
     devices = draw_devices({f"pi-{number}": np.zeros(8) for number in range(30)}, 100)
@@ -139,6 +144,7 @@ def test_a_new_device_is_as_good_as_alone(scaling, tmp_path, capsys, caplog):
 
 
 @pytest.mark.slow
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_compare_has_the_scores_of_alone_and_pooled(tmp_path):
     weights = {"a": [1, 1], "b": [1, -1]}
     devices = draw_devices(weights, 2000)

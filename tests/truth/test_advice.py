@@ -17,6 +17,15 @@ from hierfl.learning.inference.usage import choose_python_usage
 from hierfl.planning.plan import resolve_config
 from hierfl.preflight.describe import print_config_summary
 from hierfl.preflight.run_config import describe_unused_run_config
+from tests.expected_warnings import (
+    LACKING_CLASSES,
+    NO_BETTER_THAN_BASELINE,
+    NOTHING_HELD_OUT,
+    SAME_DATA,
+    UNCOVERED_CLASS,
+    UNUSUAL_PRIVATE_DATA,
+    allow_warnings,
+)
 from tests.truth import advised_code as own
 
 FOLDER = {"dataset": own.load_folder, "root": "."}
@@ -58,6 +67,7 @@ def make_topology(data, task=None):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", ADVICE)
+@allow_warnings(NO_BETTER_THAN_BASELINE, SAME_DATA, NOTHING_HELD_OUT)
 def test_the_advice_works(name, capsys):
     data, task, way = ADVICE[name]
     hierfl.run(make_topology(data, task), out="run")
@@ -83,6 +93,7 @@ RUN_CONFIG = "[tool.flwr.app.config]\nsplit.alpha = 0.5\n"
 
 
 @pytest.mark.medium
+@allow_warnings(NO_BETTER_THAN_BASELINE, SAME_DATA)
 def test_a_run_and_validate_name_the_unused_run_config(capsys):
     Path("pyproject.toml").write_text(RUN_CONFIG)
     topology = make_topology(FOLDER)
@@ -129,6 +140,7 @@ def read_advised_options(printed):
 
 
 @pytest.mark.medium
+@allow_warnings(LACKING_CLASSES)
 def test_ef_lion_is_advised_under_dirichlet_and_gains_accuracy(capsys):
     edges = [{"name": "east", "devices": 8}]
     topology = make_classifier(DIRICHLET, edges=edges, algorithm={"rounds": 20, "edge_steps": 15})
@@ -152,6 +164,7 @@ def test_ef_lion_is_advised_under_dirichlet_and_gains_accuracy(capsys):
     ],
     ids=str,
 )
+@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE)
 def test_the_advised_options_run(keys, capsys):
     topology = make_classifier(DIRICHLET, **keys)
     hierfl.run(topology, out="voted")
@@ -176,6 +189,7 @@ def test_the_advised_options_run(keys, capsys):
     ],
     ids=["small IID", "no majority", "noise", "own IID", "own and masked"],
 )
+@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE, UNCOVERED_CLASS, UNUSUAL_PRIVATE_DATA)
 def test_ef_lion_is_not_advised(data, keys, capsys):
     hierfl.run(make_classifier(data, **keys), out="run")
     assert "ef-lion" not in capsys.readouterr().out.partition("What next?")[2]
@@ -188,6 +202,7 @@ def test_ef_lion_is_not_advised(data, keys, capsys):
         pytest.param("process", marks=pytest.mark.slow),
     ],
 )
+@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE, UNCOVERED_CLASS)
 def test_ef_lion_is_advised_for_devices_own_data(runtime, capsys):
     edges = [{"name": "north", "edges": CLUSTERS}]
     topology = make_classifier(OWN | {"dataset": own.load_skewed_digits}, edges=edges)

@@ -11,24 +11,24 @@ import hierfl
 from hierfl.learning.training.evaluation import enter_evaluation
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.setup import make_trainer
+from tests.expected_warnings import OTHER_SAVED_METRICS, allow_warnings, expect_warnings
 from tests.truth.first_pass import load, train
 from tests.truth.own_state import list_warnings
 
-pytestmark = [
-    pytest.mark.medium,
-    pytest.mark.filterwarnings("ignore:.*(deprecated|not supported in Python)"),
-]
+pytestmark = pytest.mark.medium
 
 
 @pytest.mark.parametrize(
     ("name", "highest"), [("Projected", 0.4), ("BuildsProjected", 0.4), ("Distilled", 0.05)]
 )
+@allow_warnings(r"(task\.teacher|projection)", OTHER_SAVED_METRICS)
 def test_values_that_are_drawn_once_are_equal_on_all_nodes(name, highest, tmp_path):
     run = train(tmp_path, name)
     assert run.summary["loss"] < highest
     assert ("task.teacher" if name == "Distilled" else "projection") in list_warnings(run)[0]
 
 
+@expect_warnings("the saved file lacks projection")
 def test_random_values_that_the_file_lacks_are_named(tmp_path):
     (line,) = list_warnings(train(tmp_path, "RandomFeatures"))
     assert "the saved file lacks projection" in line
@@ -87,5 +87,7 @@ def test_devices_leave_out_values_that_nothing_reads(tmp_path):
     assert train(tmp_path, "UnusedValues", evaluate={"at": "devices"}).summary["accuracy"] > 0.7
 
 
+@pytest.mark.filterwarnings("ignore:`torch.jit.script(_method)?` is (deprecated|not supported)")
+@expect_warnings("your loss fails in evaluation mode")
 def test_a_loss_in_training_mode_leaves_the_metrics_in_evaluation_mode(tmp_path):
     assert train(tmp_path, "ScriptedDetector").summary["in_training"] == 0

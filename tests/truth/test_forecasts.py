@@ -12,6 +12,14 @@ import yaml
 
 import hierfl
 from hierfl.learning.inference.predict_files import score_paths
+from tests.expected_warnings import (
+    CONSTANT_COLUMN,
+    DIFFERENT_UNITS,
+    NO_BETTER_THAN_BASELINE,
+    NO_TIME_COLUMN,
+    UNUSUAL_PRIVATE_DATA,
+    allow_warnings,
+)
 from tests.truth.answers import run_command
 from tests.truth.seeded_noise import seed_noise
 
@@ -63,6 +71,7 @@ def predict(file: str, model: str = "run") -> tuple[np.ndarray, list[dict]]:
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("hours", "days"), [(3, "one day"), (30, "2 days")])
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_metrics_baselines_and_times_are_those_of_a_plain_loop(hours, days):
     log = make_log(1, 700)
     log["y"][5::37] = np.nan
@@ -94,6 +103,7 @@ def test_metrics_baselines_and_times_are_those_of_a_plain_loop(hours, days):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("standardize", [None, "none", "device"])
+@allow_warnings(NO_BETTER_THAN_BASELINE, DIFFERENT_UNITS)
 def test_the_model_starts_as_no_change(standardize):
     log = make_log(0, 300)
     keys = init_forecast([log, log | {"y": 3 * log["y"]}])
@@ -128,6 +138,9 @@ NOISE = {"kind": "sign-dp", "epsilon": 8, "delta": 1e-4, "sample_rate": 0.1, "cl
 @pytest.mark.timeout(600)  # with noise, each sample has a gradient of its own
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*VARIANTS, "secure-sum", "sign-dp"])
+@allow_warnings(
+    NO_BETTER_THAN_BASELINE, CONSTANT_COLUMN, DIFFERENT_UNITS, NO_TIME_COLUMN, UNUSUAL_PRIVATE_DATA
+)
 def test_later_rows_are_forecast_nearly_as_well_as_is_possible(name, monkeypatch):
     seed_noise(monkeypatch)
     logs = [VARIANTS.get(name, dict)(make_log(seed)) for seed in range(3)]
@@ -146,6 +159,7 @@ def test_later_rows_are_forecast_nearly_as_well_as_is_possible(name, monkeypatch
 
 
 @pytest.mark.slow
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_several_targets_of_alternating_series_are_evaluated_as_they_are_predicted(capsys):
     tanks = [make_log(seed, 300) | {"tank": ["ab"[seed]] * 300} for seed in range(2)]
     log = {name: np.stack([tank[name] for tank in tanks], 1).ravel() for name in tanks[0]}
@@ -160,6 +174,7 @@ def test_several_targets_of_alternating_series_are_evaluated_as_they_are_predict
 
 
 @pytest.mark.medium
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_a_later_run_with_other_columns_and_scales_starts_with_the_same_forecasts():
     log = make_log(0, 400)
     keys = init_forecast([log])
@@ -175,6 +190,7 @@ def test_a_later_run_with_other_columns_and_scales_starts_with_the_same_forecast
 
 
 @pytest.mark.slow
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_exports_and_rows_that_arrive_one_by_one_give_the_same_forecasts(monkeypatch):
     pytest.importorskip("onnxruntime")
     log = make_log(0, 200)

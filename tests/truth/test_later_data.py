@@ -11,7 +11,22 @@ import pytest
 from sklearn import metrics
 
 import hierfl
-from tests.truth.logs import DEVICES, LATER_ROWS, PAST_ROWS, SCENARIOS, WINDOW, Columns, Scenario
+from tests.expected_warnings import (
+    DIFFERENT_UNITS,
+    NO_BETTER_THAN_BASELINE,
+    NO_TIME_COLUMN,
+    allow_warnings,
+)
+from tests.truth.logs import (
+    DEVICES,
+    LATER_ROWS,
+    OPTIMISTIC,
+    PAST_ROWS,
+    SCENARIOS,
+    WINDOW,
+    Columns,
+    Scenario,
+)
 
 FUTURES = 40
 
@@ -89,6 +104,7 @@ def score_future(scenario: Scenario, model, seed: int, future: int) -> float:
         for name in SCENARIOS
     ],
 )
+@allow_warnings(OPTIMISTIC, r"\bfall\b", NO_BETTER_THAN_BASELINE, DIFFERENT_UNITS, NO_TIME_COLUMN)
 def test_the_reported_metric_holds_on_later_data(name, seed, tmp_path, caplog):
     scenario = SCENARIOS[name]
     summary = train_on_past(scenario, seed, tmp_path).summary

@@ -12,11 +12,31 @@ import hierfl
 from hierfl.errors import HierflError
 from hierfl.learning.inference.export import export_model
 from hierfl.preflight.describe import print_config_summary
+from tests.expected_warnings import (
+    NO_BETTER_THAN_BASELINE,
+    UNCOVERED_CLASS,
+    UNUSED_LOADER_SETTING,
+    allow_warnings,
+    expect_warnings,
+)
 from tests.truth import own_code
 from tests.truth.own_code import COMBINATIONS, REFUSALS, ROWS, SCALED_BYTES, SCALED_TARGETS
 
 MODULE = own_code.__name__
 DEVICES = ["a", "b"]
+
+ALLOW_WARNINGS_OF_ROWS = allow_warnings(
+    NO_BETTER_THAN_BASELINE,
+    "the model returns probabilities",
+    "compare standardized outputs with raw targets",
+    "it is not known which one is the target",
+)
+"""A run has only eight steps, and some of the `ROWS` have a doubtful task on purpose."""
+
+ALLOW_DETECTOR_INDEXING = pytest.mark.filterwarnings(
+    "ignore:Using a non-tuple sequence for multidimensional indexing"
+)
+"""hierfl tries a detector's loss in evaluation mode, where the loss indexes a tensor by a name."""
 
 
 def make_topology(name, is_own=False, data=None, **keys):
@@ -89,12 +109,16 @@ def check_combination(name, folder, is_own=False, **keys):
 @pytest.mark.some(12)
 @pytest.mark.parametrize("is_own", [False, True])
 @pytest.mark.parametrize("name", COMBINATIONS)
+@ALLOW_WARNINGS_OF_ROWS
+@ALLOW_DETECTOR_INDEXING
 def test_metrics_predictions_and_export_equal_plain_pytorch(name, is_own, tmp_path):
     check_combination(name, tmp_path, is_own)
 
 
 @pytest.mark.some(3)
 @pytest.mark.parametrize("name", REFUSALS)
+@ALLOW_WARNINGS_OF_ROWS
+@ALLOW_DETECTOR_INDEXING
 def test_a_refusal_names_a_remedy_that_works(name, tmp_path):
     _, remedy, corrected = REFUSALS[name]
     with pytest.raises(HierflError) as caught:
@@ -105,6 +129,7 @@ def test_a_refusal_names_a_remedy_that_works(name, tmp_path):
 
 @pytest.mark.some(2)
 @pytest.mark.parametrize("name", [name for name, row in COMBINATIONS.items() if row.said])
+@ALLOW_WARNINGS_OF_ROWS
 def test_validate_says_what_the_summary_says(name, tmp_path):
     lines = train(tmp_path, name).summary["conversions"]
     output = io.StringIO()
@@ -114,6 +139,9 @@ def test_validate_says_what_the_summary_says(name, tmp_path):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", COMBINATIONS)
+@ALLOW_WARNINGS_OF_ROWS
+@ALLOW_DETECTOR_INDEXING
+@allow_warnings(UNCOVERED_CLASS)
 def test_devices_hold_out_samples_and_adapt(name, tmp_path):
     run = train(tmp_path, name, is_own=True, data={"validation": 0.3}, adapt={"steps": 4})
     assert math.isfinite(run.summary["loss"])
@@ -136,6 +164,8 @@ def test_a_regression_learns_and_keeps_its_answers_on_other_data(name, tmp_path)
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", ["one logit", "values in their shape", "tokens with targets"])
+@ALLOW_WARNINGS_OF_ROWS
+@allow_warnings(UNUSED_LOADER_SETTING)
 def test_the_rule_holds_with_differential_privacy(name, tmp_path):
     algorithm = {"edge_steps": 2, "rounds": 1}
     check_combination(name, tmp_path, privacy={"epsilon": 8}, algorithm=algorithm)
@@ -145,9 +175,11 @@ def test_the_rule_holds_with_differential_privacy(name, tmp_path):
     ("name", "task", "remedy"),
     [("soft labels", "reconstruction", "regression"), ("padding", "next-token", "classification")],
 )
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_targets_that_a_task_cannot_use_cause_a_warning(name, task, remedy, tmp_path, caplog):
     model = f"{MODULE}:TiedModel" if task == "next-token" else "autoencoder"
-    train(tmp_path / "first", name, task=task, model=model)
+    with expect_warnings(f"use task: {remedy}"):
+        train(tmp_path / "first", name, task=task, model=model)
     assert f"use task: {remedy}" in caplog.text
     caplog.clear()
     train(tmp_path / "second", name, task=remedy)

@@ -18,6 +18,15 @@ from hierfl.errors import HierflError
 from hierfl.learning.data.loader_results import convert_loader_results
 from hierfl.learning.inference.evaluate_files import evaluate_saved_model
 from hierfl.telemetry import slow_evaluation
+from tests.expected_warnings import (
+    LACKING_CLASSES,
+    NOTHING_HELD_OUT,
+    SAME_DATA,
+    UNUSED_LOADER_SETTING,
+    UNUSUAL_PRIVATE_DATA,
+    allow_warnings,
+    expect_warnings,
+)
 from tests.truth import own_code
 from tests.truth.own_state import list_warnings, train
 
@@ -149,7 +158,8 @@ def test_a_test_loader_drops_its_last_batch_as_in_pytorch(holders, keys, tmp_pat
     data = {"dataset": f"{__name__}:load_same_with_one_left_over"}
     if "a" in holders:
         data = {"dataset": f"{__name__}:load_with_one_left_over", "partition": {"kind": "own"}}
-    run = train(tmp_path, model=f"{__name__}:SqueezingNet", data=data, **keys)
+    with expect_warnings(UNUSUAL_PRIVATE_DATA if "privacy" in keys else UNUSED_LOADER_SETTING):
+        run = train(tmp_path, model=f"{__name__}:SqueezingNet", data=data, **keys)
     model = SqueezingNet()
     model.load_state_dict(load_file(tmp_path / "model.safetensors"))
     batches = [batch for name in holders for batch in load_with_one_left_over(name)[1]]
@@ -160,6 +170,7 @@ def test_a_test_loader_drops_its_last_batch_as_in_pytorch(holders, keys, tmp_pat
         assert run.summary["adaptation"]["devices"] == 3
 
 
+@expect_warnings(UNUSED_LOADER_SETTING)
 def test_each_sample_of_a_loader_with_drop_last_is_predicted(tmp_path):
     data = {"dataset": f"{__name__}:load_same_with_one_left_over"}
     run = train(tmp_path, model=f"{__name__}:SqueezingNet", data=data)
@@ -191,6 +202,8 @@ def make_data(**options):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("kind", ["own", "iid", "dirichlet"])
+@expect_warnings(UNUSED_LOADER_SETTING)
+@allow_warnings(SAME_DATA, NOTHING_HELD_OUT, LACKING_CLASSES)
 def test_unused_settings_are_named_with_each_partition(kind, tmp_path, caplog):
     train(
         tmp_path, data={"dataset": f"{__name__}:load_with_drop_last", "partition": {"kind": kind}}
@@ -211,7 +224,8 @@ def test_unused_settings_are_named_with_each_partition(kind, tmp_path, caplog):
     ],
 )
 def test_the_result_for_the_cloud_is_used_or_shown(result, at, samples, said, tmp_path, capsys):
-    run = train(tmp_path, data=make_data(for_cloud=result), evaluate={"at": at})
+    with expect_warnings(*([said] if said else [])):
+        run = train(tmp_path, data=make_data(for_cloud=result), evaluate={"at": at})
     assert run.summary["evaluated_on"]["samples"] == samples
     output = capsys.readouterr().out
     assert said in output if said else "warning: cloud" not in output
@@ -261,6 +275,7 @@ def load_same_with_test_batches(size):
 @pytest.mark.some(1)
 @pytest.mark.parametrize(("size", "steps", "notes"), [(16, 30, 0), (256, 1, 0), (1, 4, 1)])
 @pytest.mark.parametrize("at", ["cloud", "devices"])
+@expect_warnings(UNUSED_LOADER_SETTING)
 def test_slow_test_batches_are_named_once(at, size, steps, notes, tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(slow_evaluation, "time", CLOCK)
     loader = "load_with_test_batches" if at == "devices" else "load_same_with_test_batches"

@@ -9,6 +9,12 @@ from sklearn.metrics import f1_score, recall_score, roc_auc_score
 import hierfl
 from hierfl.errors import HierflError
 from hierfl.learning.inference.evaluate_files import evaluate_saved_model
+from tests.expected_warnings import (
+    NO_BETTER_THAN_BASELINE,
+    UNUSED_LOADER_SETTING,
+    allow_warnings,
+    expect_warnings,
+)
 from tests.truth import own_code
 from tests.truth.own_state import REGIONS, list_warnings, train
 
@@ -54,6 +60,7 @@ def test_states_that_are_sums_are_exact_everywhere(is_own, keys, tmp_path):
     "keys", [{}, {"privacy": {"epsilon": 8}, "algorithm": {"rounds": 1, "edge_steps": 2}}], ids=str
 )
 @pytest.mark.parametrize("task", ["KeepsSamples", "ReturnsSamples"])
+@allow_warnings(NO_BETTER_THAN_BASELINE, UNUSED_LOADER_SETTING)
 def test_any_metric_is_exact_at_the_cloud(task, keys, tmp_path):
     run = train(tmp_path, "weight norm", task=f"{MODULE}:{task}", **keys)
     probabilities, labels = predict_plainly(run, is_own=False)
@@ -84,6 +91,8 @@ def test_a_state_that_a_secure_sum_leaves_out_is_an_error(tmp_path):
         train(tmp_path, is_own=True, task=f"{MODULE}:Large", **SECURE)
 
 
+@expect_warnings("is a Metric's result for one batch")
+@allow_warnings("the Metric matrix is not reported")
 def test_results_of_batches_and_unreported_metrics_are_named(tmp_path, caplog):
     for is_own in (False, True):
         run = train(tmp_path / str(is_own), is_own=is_own, task=f"{MODULE}:ReturnsResults")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import numpy as np
 import pytest
 from safetensors.torch import load_file
@@ -11,7 +13,15 @@ from hierfl.learning.models.state_snapshot import summarize_value
 from hierfl.learning.training.dry_run import perform_dry_run
 from hierfl.learning.training.node_data import load_node_data, require_facts
 from hierfl.learning.training.setup import make_trainer
+from hierfl.protocol.model_warnings import PRIVATE_MODEL_WARNING
 from hierfl.rounds import follower
+from tests.expected_warnings import (
+    NO_BETTER_THAN_BASELINE,
+    OTHER_SAVED_METRICS,
+    UNUSED_LOADER_SETTING,
+    allow_warnings,
+    expect_warnings,
+)
 from tests.truth.own_state import (
     NAMED,
     ORDINARY,
@@ -22,20 +32,25 @@ from tests.truth.own_state import (
     train,
 )
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*(deprecated|not supported in Python)")
-
 
 @pytest.mark.some(2)
 @pytest.mark.parametrize("is_own", [False, True])
 @pytest.mark.parametrize("name", NAMED)
+@allow_warnings(
+    OTHER_SAVED_METRICS, "your code changes", "parameters have not changed", NO_BETTER_THAN_BASELINE
+)
+@pytest.mark.filterwarnings("ignore:torch.ao.quantization is deprecated")
 def test_unshared_state_is_named(name, is_own, tmp_path):
-    lines = list_warnings(train(tmp_path, name, is_own))
+    with expect_warnings(re.escape(NAMED[name][2])):
+        lines = list_warnings(train(tmp_path, name, is_own))
     assert any(NAMED[name][2] in line and "--vote" in line for line in lines), lines
 
 
 @pytest.mark.some(1)
 @pytest.mark.parametrize("is_own", [False, True])
 @pytest.mark.parametrize("name", ORDINARY)
+@allow_warnings(NO_BETTER_THAN_BASELINE)
+@pytest.mark.filterwarnings("ignore:`torch.jit.script(_method)?` is (deprecated|not supported)")
 def test_ordinary_models_cause_no_warning(name, is_own, tmp_path):
     assert list_warnings(train(tmp_path, name, is_own)) == []
 
@@ -74,6 +89,7 @@ def test_the_checks_leave_no_samples_in_a_shared_list(tmp_path):
     ],
     ids=str,
 )
+@expect_warnings("your code changes teacher.weight", OTHER_SAVED_METRICS)
 def test_warnings_reach_the_cloud(keys, tmp_path):
     changed, different = list_warnings(train(tmp_path, "teacher", **keys))
     assert "round 1: your code changes teacher.weight" in changed
@@ -88,6 +104,8 @@ def test_a_parent_of_an_earlier_release_gets_no_warnings(tmp_path, caplog, monke
 
 
 @pytest.mark.medium
+@allow_warnings(UNUSED_LOADER_SETTING, NO_BETTER_THAN_BASELINE)
+@expect_warnings(re.escape(PRIVATE_MODEL_WARNING))
 def test_with_noise_only_the_devices_name_the_state(tmp_path, caplog):
     keys = {"privacy": {"epsilon": 8}, "algorithm": {"edge_steps": 2, "rounds": 1}}
     (line,) = list_warnings(train(tmp_path, "counter of the task", **keys))
@@ -96,8 +114,10 @@ def test_with_noise_only_the_devices_name_the_state(tmp_path, caplog):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", ["number", "parameters of the loss", "extra state"])
+@allow_warnings(OTHER_SAVED_METRICS)
 def test_validate_names_what_one_batch_shows(name, tmp_path):
-    train(tmp_path, name)
+    with expect_warnings(re.escape(NAMED[name][2])):
+        train(tmp_path, name)
     (line,) = perform_dry_run(hierfl.load_model(tmp_path).config).data_warnings
     assert NAMED[name][2] in line
 
@@ -112,6 +132,8 @@ def test_validate_names_what_one_batch_shows(name, tmp_path):
         ("metrics train", "0.num_batches_tracked", 3 * STEPS, 3 * STEPS),
     ],
 )
+@allow_warnings("(your code|the evaluation) changes", OTHER_SAVED_METRICS, "0.running_mean")
+@pytest.mark.filterwarnings("ignore:torch.ao.quantization is deprecated")
 def test_only_training_steps_change_the_buffers(name, tensor, low, high, tmp_path):
     train(tmp_path, name, is_own=True)
     assert low <= load_file(tmp_path / "model.safetensors")[tensor] <= high

@@ -16,6 +16,13 @@ from hierfl.learning.training import private_trainer, sample_gradients
 from hierfl.learning.training.node_data import load_all_node_data
 from hierfl.learning.training.setup import make_trainer
 from hierfl.planning.plan import resolve_config
+from tests.expected_warnings import (
+    ABSENT_NODES,
+    NO_BETTER_THAN_BASELINE,
+    UNUSUAL_PRIVATE_DATA,
+    WORSE_THAN_LAST_MODEL,
+    allow_warnings,
+)
 from tests.truth import properties
 from tests.truth.covering import build_covering_array
 from tests.truth.features import (
@@ -44,6 +51,13 @@ QUICK_CHOICES = (
 )
 QUICK_CASES = [make_plain_case(parse_choices(text)) for text in QUICK_CHOICES]
 """A few cases in which each feature appears; `make test` runs those without processes."""
+
+ALLOW_WARNINGS_OF_FEATURES = allow_warnings(
+    ABSENT_NODES,  # with `mobility`, an edge may have no device
+    UNUSUAL_PRIVATE_DATA,  # with `privacy`, in place of a remark on missing values
+    "lowered to the cloud's 1 edge",  # `strategy` with `regions`
+    WORSE_THAN_LAST_MODEL,  # `repeat`
+)
 
 
 @pytest.fixture(scope="module")
@@ -112,6 +126,7 @@ def check_properties(case, folder, launchers, with_onnx=properties.HAS_ONNX):
     ],
     ids=describe_case,
 )
+@ALLOW_WARNINGS_OF_FEATURES
 def test_a_quick_case_has_the_properties_of_one_run(case, tmp_path, launchers):
     trained = train(Problem(case, make_other_notation(case)), tmp_path / "runs", launchers)
     if case["alarms"] == "on":
@@ -151,6 +166,8 @@ def test_each_feature_is_in_a_quick_case():
 
 @pytest.mark.slow(cases=8)
 @pytest.mark.parametrize("case", CASES, ids=describe_case)
+@ALLOW_WARNINGS_OF_FEATURES
+@allow_warnings(NO_BETTER_THAN_BASELINE)  # one of the runs has noise as its labels
 def test_each_case_has_all_properties(case, tmp_path, launchers, caplog):
     if parse_choices("reader=images standardize=none encoder=off") <= case.items():
         # Three choices that are refused together: the model would get the pictures as bytes.
@@ -171,6 +188,7 @@ def test_a_pair_that_cannot_work_is_refused_by_name(pair, tmp_path, launchers):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("choices", ["start_from=on", "start_from=on resume=on"])
+@allow_warnings("held-out samples were")
 def test_a_warning_counts_the_held_out_samples_that_an_earlier_run_has_learnt(
     choices, tmp_path, launchers, caplog
 ):

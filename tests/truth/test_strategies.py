@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,12 @@ from flwr.serverapp.strategy import Bulyan, FedAdam, FedAvg, FedAvgM, FedMedian,
 
 import hierfl
 from hierfl.errors import ConfigError
+from tests.expected_warnings import (
+    LACKING_CLASSES,
+    NO_BETTER_THAN_BASELINE,
+    allow_warnings,
+    expect_warnings,
+)
 from tests.truth import strategies as own
 
 VOTE = "hierfl flower run --vote"
@@ -56,9 +63,11 @@ def train(folder, strategy, *sets, has_norm=False, runtime="memory"):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", RESULTS)
+@allow_warnings(NO_BETTER_THAN_BASELINE, LACKING_CLASSES)
 def test_the_model_is_flowers(name, tmp_path, capsys):
     strategy, has_norm, words = RESULTS[name]
-    model = train(tmp_path, copy.deepcopy(strategy), has_norm=has_norm).model()
+    with expect_warnings(*map(re.escape, words)):
+        model = train(tmp_path, copy.deepcopy(strategy), has_norm=has_norm).model()
     printed = "".join(capsys.readouterr())
     assert ("cloud.strategy:" in printed) == bool(words), printed
     assert all(word in printed for word in words), printed
@@ -80,6 +89,7 @@ def test_a_failure_names_its_cause_and_leaves_no_model(name, tmp_path):
 
 
 @pytest.mark.medium
+@allow_warnings(NO_BETTER_THAN_BASELINE, LACKING_CLASSES)
 def test_the_config_follows_the_schedule(tmp_path, capsys):
     run = train(tmp_path, own.RateReporter, "algorithm.schedule=cosine")
     rates = [line["strategy_metrics"]["lr"] for line in run.metrics]
@@ -89,6 +99,7 @@ def test_the_config_follows_the_schedule(tmp_path, capsys):
 
 
 @pytest.mark.slow
+@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE)
 def test_rounds_go_on_during_an_evaluation(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
     monkeypatch.chdir(tmp_path)
@@ -97,6 +108,9 @@ def test_rounds_go_on_during_an_evaluation(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@allow_warnings(
+    "the evaluation draws", "it samples edges", NO_BETTER_THAN_BASELINE, LACKING_CLASSES
+)
 def test_a_random_evaluation_and_a_random_strategy_stay_repeatable(tmp_path, capsys):
     task = f"task={own.__name__}:NoisyTask"
     first, second = (

@@ -18,6 +18,9 @@ from hierfl.tls.authority import make_certificates
 
 
 @pytest.mark.parametrize("code", [[], ["hierfl/__init__.py", "mine.py"]])
+@pytest.mark.filterwarnings(
+    r"ignore:GitWildMatchPattern \(.gitwildmatch.\) is deprecated"
+)  # Flower
 def test_the_bundle_of_a_clone_has_only_code(code: list[str]) -> None:
     private = ["board/settings.json", "out/metrics.jsonl", "deploy/hosts.yaml", "a.pi.yml", "a.md"]
     files = dict.fromkeys([*code, *private], b"")

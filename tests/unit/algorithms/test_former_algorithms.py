@@ -23,7 +23,6 @@ from hierfl.algorithms.hier_signsgd import HierSignSGD
 from hierfl.algorithms.opening import EmptyRoundOpening, RoundOpening, get_round_opening
 from hierfl.codecs import Sign
 from hierfl.compat.adapters.algorithms import adapted
-from hierfl.deprecation import warn_of_former_name
 from hierfl.errors import ConfigError
 from hierfl.link.link_grid import LinkGrid
 from hierfl.numerics.layout import Layout
@@ -32,12 +31,6 @@ pytestmark = pytest.mark.filterwarnings("ignore:.* is now :FutureWarning")
 
 LAYOUT = Layout(("w",), ((8,),))
 AT = Step(1, "a", 1, 0, np.float32(0.1))
-
-
-@pytest.fixture(autouse=True)
-def warned() -> None:
-    """Warn again, although this process may have."""
-    warn_of_former_name.cache_clear()
 
 
 class Opened(HierSignSGD):
@@ -151,7 +144,6 @@ def test_former_names_of_modules_and_classes() -> None:
     assert base.Report is WeightedReport
 
 
-@pytest.mark.filterwarnings("ignore::FutureWarning")
 @pytest.mark.parametrize(
     ("module", "name"),
     [

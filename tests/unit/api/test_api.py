@@ -20,6 +20,12 @@ from hierfl.cloud.views.base import EdgeProgress, RoundEvaluated, RunFinished, T
 from hierfl.errors import ConfigError, format_error
 from hierfl.learning.inference.saved_model import load_model
 from hierfl.runs.results import Metrics
+from tests.expected_warnings import (
+    LACKING_CLASSES,
+    NO_BETTER_THAN_BASELINE,
+    allow_warnings,
+    expect_warnings,
+)
 from tests.unit.conftest import Run
 
 KEYS: dict[str, Any] = {
@@ -154,7 +160,8 @@ class Unused(torch.nn.Module):
 
 
 def test_parameters_that_have_not_changed_are_named(capsys: pytest.CaptureFixture[str]) -> None:
-    made = run(Topology(**KEYS | {"model": Unused}, runtime="memory"))
+    with expect_warnings("these parameters have not changed"):
+        made = run(Topology(**KEYS | {"model": Unused}, runtime="memory"))
     assert made.summary["unchanged"] == ["spare.weight", "spare.bias"]
     assert "have not changed, as if they had no gradient: spare.weight" in capsys.readouterr().out
     again = run(Topology(**KEYS, runtime="memory"))
@@ -237,6 +244,7 @@ class Mine(HierSignSGD):
 
 @pytest.mark.slow
 @pytest.mark.system
+@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE)
 def test_code_from_a_notebook_is_compared_on_several_partitions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

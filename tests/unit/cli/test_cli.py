@@ -7,7 +7,7 @@ import signal
 import struct
 import subprocess
 import sys
-import warnings
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -259,6 +259,5 @@ def test_nothing_is_imported_before_it_is_needed(program: str, without: str) -> 
     ],
 )
 def test_former_commands_go_on_working(former: str, now: str) -> None:
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+    with pytest.warns(FutureWarning, match="hierfl .* is now") if former != now else nullcontext():
         assert upgrade_legacy_args(former.split()) == now.split()

@@ -14,7 +14,8 @@ from flwr.clientapp import ClientApp
 from hierfl import LinkClient, LinkGrid
 from hierfl.link.loop import LinkLoop
 
-pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
+# A former module warns only at its first import, which an earlier test may have done.
+pytestmark = pytest.mark.filterwarnings(r"ignore:hierfl\.\S+ is now:FutureWarning")
 
 
 @pytest.mark.parametrize("devices", [1, 3])

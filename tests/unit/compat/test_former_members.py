@@ -134,7 +134,6 @@ def test_no_built_in_class_uses_a_former_name_for_something_else():
     ],
 )
 def test_a_later_subclass_keeps_its_own_member_of_a_former_name(members):
-    warn_of_former_name.cache_clear()
     with pytest.warns(FutureWarning, match="does not replace"):
         mine = derive(EFFedAvg, **members)
     assert mine.accumulate_local_step is EFFedAvg.accumulate_local_step

@@ -17,8 +17,6 @@ from hierfl.config.renamed_keys import FORMER_KEY_NAMES, list_key_names
 from hierfl.deploy.flower.settings import build_topology, check_run_config
 from hierfl.errors import ConfigError
 
-pytestmark = pytest.mark.filterwarnings("error::FutureWarning")
-
 VALUES = {
     "algorithm.lr_factors": {"head.*": 2.0},
     "allowed_edges": {"east-0": ["east"]},

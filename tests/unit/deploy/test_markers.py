@@ -211,6 +211,9 @@ def test_only_the_private_topology_of_a_run_has_passwords(project, hierfl) -> No
 
 
 @pytest.mark.parametrize(("layout", "place"), [("app", "elsewhere")])
+@pytest.mark.filterwarnings(
+    r"ignore:GitWildMatchPattern \(.gitwildmatch.\) is deprecated"
+)  # Flower
 def test_an_edge_tier(project, monkeypatch) -> None:
     app = project.topology.parent
     shutil.rmtree(app / "data")  # Flower's bundle, which an edge passes on, has no topology's data

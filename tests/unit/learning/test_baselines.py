@@ -24,6 +24,14 @@ from hierfl.learning.training.evaluation import compute_metrics_from_devices
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.protocol.evaluation_sums import EvaluationSums, merge_evaluations
 from hierfl.report.page import render_report
+from tests.expected_warnings import (
+    NO_BETTER_THAN_BASELINE,
+    NO_TIME_COLUMN,
+    SAME_DATA,
+    UNCOVERED_CLASS,
+    allow_warnings,
+    expect_warnings,
+)
 
 
 class Echo(nn.Module):
@@ -249,6 +257,7 @@ def test_scores_of_classes_with_one_device_at_each_edge(classes):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("evaluators", [DEVICES, ("cloud",)])
+@allow_warnings(NO_BETTER_THAN_BASELINE, UNCOVERED_CLASS)
 def test_a_run_reports_the_most_frequent_class_and_the_matrix(tmp_path, capsys, evaluators):
     rng = np.random.default_rng(0)
     names = ["<b>fault</b>", "idle", "on"]
@@ -281,6 +290,7 @@ def test_a_run_reports_the_most_frequent_class_and_the_matrix(tmp_path, capsys, 
 
 
 @pytest.mark.medium
+@expect_warnings("mse is no better than that of the last value", NO_TIME_COLUMN)
 def test_a_forecast_is_compared_with_the_last_value(tmp_path, capsys):
     rng = np.random.default_rng(0)
     series = {}
@@ -304,6 +314,7 @@ def test_a_forecast_is_compared_with_the_last_value(tmp_path, capsys):
 
 
 @pytest.mark.medium
+@allow_warnings(NO_BETTER_THAN_BASELINE, SAME_DATA)
 def test_with_secure_sums_the_report_has_the_counts_of_classes(tmp_path):
     run = run_on_tables(
         tmp_path,

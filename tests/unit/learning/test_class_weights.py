@@ -19,6 +19,12 @@ from hierfl.config.stored_reading import inherit_reader_settings
 from hierfl.datastats.facts import Facts
 from hierfl.learning.training.dry_run import perform_dry_run
 from hierfl.learning.training.tasks import make_task
+from tests.expected_warnings import (
+    LACKING_CLASSES,
+    NO_BETTER_THAN_BASELINE,
+    NOTHING_HELD_OUT,
+    allow_warnings,
+)
 
 WARNING = "most devices of e lack the class 'fault'"
 
@@ -64,6 +70,7 @@ def test_mean_of_the_devices_losses_is_the_balanced_loss_of_the_pooled_data(tmp_
 
 
 @pytest.mark.medium
+@allow_warnings(NO_BETTER_THAN_BASELINE, NOTHING_HELD_OUT)
 def test_class_of_one_device_is_found_as_by_scikit_learn(tmp_path, caplog):
     pooled = write_logs(tmp_path, {"a": 0, "b": 0, "c": 40})
     algorithm = {"name": "ef-lion", "lr": 0.05, "edge_steps": 10, "rounds": 8}
@@ -89,6 +96,7 @@ def test_stored_run_keeps_its_weights_but_the_next_run_does_not(tmp_path):
 
 
 @pytest.mark.medium
+@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE, NOTHING_HELD_OUT)
 def test_validate_and_run_warn_about_an_outvoted_class(tmp_path, caplog):
     write_logs(tmp_path, {"a": 0, "b": 0, "c": 40})
     topology = make_topology(tmp_path)

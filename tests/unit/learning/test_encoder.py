@@ -27,6 +27,7 @@ from hierfl.learning.inference.predict_files import score_paths
 from hierfl.learning.models.encoder import load_encoder
 from hierfl.learning.training.node_data import load_all_node_data, load_node_data, require_facts
 from hierfl.learning.training.setup import build_environment_fingerprint
+from tests.expected_warnings import NOTHING_HELD_OUT, SAME_DATA, allow_warnings, expect_warnings
 from tests.unit.conftest import Run
 from tests.unit.learning.toy_encoders import (
     CLASSES,
@@ -145,6 +146,7 @@ def test_another_encoder_is_named_but_not_another_name() -> None:
 
 
 @pytest.mark.slow
+@expect_warnings(NOTHING_HELD_OUT)
 def test_from_photos_to_the_class_of_a_new_one(hierfl: Run) -> None:
     photos("a", range(8))
     photos("b", range(8, 16))
@@ -179,6 +181,7 @@ def test_from_photos_to_the_class_of_a_new_one(hierfl: Run) -> None:
         ),
     ],
 )
+@allow_warnings(NOTHING_HELD_OUT, "this run has no metric")
 def test_other_tasks_and_privacy(top: Any) -> None:
     photos("a", range(8))
     photos("b", range(8, 16))
@@ -219,6 +222,7 @@ def test_texts_of_own_code(train: Any) -> None:
     assert "data.encoder" in str(caught.value.hint)
 
 
+@expect_warnings(NOTHING_HELD_OUT)
 def test_lines_of_files_in_the_folders_of_their_classes(hierfl: Run) -> None:
     for device, encoding in (("a", "utf-8"), ("b", "utf-16")):
         for name, lines in NOTES.items():
@@ -254,6 +258,7 @@ NEW = {"note": ["a loud motor 0", "a quiet motor 0", "a quiet motor 0"], "heat":
 PUMPS = {"csv": {"target": "state", "categories": "hall"}}
 
 
+@expect_warnings(NOTHING_HELD_OUT, SAME_DATA)
 def test_a_column_of_texts_beside_numbers_and_categories(hierfl: Run) -> None:
     tables()
     run(config_of(PUMPS, WORDS, {"algorithm": {"rounds": 8, "lr": 0.01}}), out="run")

@@ -7,6 +7,7 @@ import pytest
 
 import hierfl
 from hierfl.cli import main
+from tests.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
 
 NETWORK = """
 import torch
@@ -24,6 +25,7 @@ def build():
 
 
 @pytest.mark.slow
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_an_onnx_file_has_no_paths(tmp_path, monkeypatch):
     onnx = pytest.importorskip("onnx")
     pytest.importorskip("onnxscript")

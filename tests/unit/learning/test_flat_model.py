@@ -211,7 +211,7 @@ if hasattr(torch.jit, "script"):  # not from PyTorch 2.16 on
 
 
 @pytest.mark.medium
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch.jit
+@pytest.mark.filterwarnings("ignore:`torch.jit.script(_method)?` is (deprecated|not supported)")
 @pytest.mark.parametrize("wrapped", WRAPPERS)
 def test_wrapped_modules_are_models_like_others(wrapped: Callable[[nn.Module], nn.Module]) -> None:
     plain, flat = batchnorm(), FlatModel(wrapped(batchnorm()))

@@ -19,6 +19,7 @@ from hierfl.learning.data.loader_results import convert_loader_results
 from hierfl.learning.data.samples import as_samples
 from hierfl.learning.data.types import Data
 from hierfl.learning.training.node_data import load_node_data
+from tests.expected_warnings import NO_BETTER_THAN_BASELINE, UNUSED_LOADER_SETTING, allow_warnings
 from tests.system.harness import hierfl as run_command
 
 X = torch.rand(40, 3, generator=torch.Generator().manual_seed(0))
@@ -225,6 +226,7 @@ def train(topology, out):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("data", [{}, {"validation": 0.2}], ids=["test", "validation"])
+@allow_warnings(UNUSED_LOADER_SETTING, NO_BETTER_THAN_BASELINE)
 def test_an_apps_functions_train_the_model_of_the_same_tensors(write_topology, data):
     expected = train(write_topology("torch_app:load_tensors", **data), "tensors").summary
     summary = train(write_topology(**data), "loaders").summary
@@ -283,6 +285,7 @@ def test_the_commands_take_such_a_run(write_topology, tmp_path):
 
 
 @pytest.mark.slow
+@allow_warnings(UNUSED_LOADER_SETTING, NO_BETTER_THAN_BASELINE)
 def test_hugging_faces_datasets(write_topology, tmp_path):
     pytest.importorskip("datasets")
     (tmp_path / "hub_data.py").write_text(

@@ -26,6 +26,7 @@ from hierfl.learning.training.setup import make_trainer
 from hierfl.tables import csv_file
 from hierfl.tables.columns import TableColumns
 from hierfl.tables.growing_csv import GrowingCsvReader
+from tests.expected_warnings import NOTHING_HELD_OUT, allow_warnings
 from tests.unit.learning.probe_predictors import First
 from tests.unit.learning.window_contents import follow, windows
 
@@ -259,6 +260,7 @@ def test_a_device_with_other_firmware_is_named_and_its_names_are_mapped(hierfl):
 
 
 @pytest.mark.slow
+@allow_warnings(NOTHING_HELD_OUT)
 def test_predictions_say_when_which_column_and_from_which_error_on(hierfl):
     put(Path("data/a"), {i: day(i) for i in range(9)})
     data = {"root": "data/{name}", "dataset": {"csv": {"features": ["load", "wet"]}}}

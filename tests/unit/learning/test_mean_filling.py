@@ -15,6 +15,7 @@ from hierfl.learning.inference.evaluate_files import evaluate_saved_model
 from hierfl.learning.inference.export import export_model
 from hierfl.learning.inference.onnx_model import OnnxPredictor
 from hierfl.learning.inference.predict_tables import CsvScorer
+from tests.expected_warnings import NOTHING_HELD_OUT, expect_warnings
 
 NUMBERS = ["age", "dose", "iron"]
 
@@ -51,7 +52,8 @@ def model(tmp_path_factory):
         "algorithm": {"rounds": 1, "edge_steps": 2},
         "edges": [{"name": "town", "devices": [*"abc"]}],
     }
-    run = hierfl.run(keys, runtime="memory", out=folder / "run", progress=False)
+    with expect_warnings(NOTHING_HELD_OUT):
+        run = hierfl.run(keys, runtime="memory", out=folder / "run", progress=False)
     return hierfl.load_model(run.folder)
 
 

@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 
 import hierfl as api
 from hierfl.config import load_config
+from tests.expected_warnings import NO_BETTER_THAN_BASELINE, expect_warnings
 from tests.unit.conftest import Run
 
 TOPOLOGY = """
@@ -41,7 +42,8 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
         rows = np.stack([X, slope * X], 1)
         np.savetxt(folder / "data" / name / "x.csv", rows, "%.4f", ",", header="x,y", comments="")
     (folder / "t.yaml").write_text(TOPOLOGY)
-    return api.run(folder / "t.yaml", out=folder / "run").folder
+    with expect_warnings(NO_BETTER_THAN_BASELINE):
+        return api.run(folder / "t.yaml", out=folder / "run").folder
 
 
 def predict_by_hand(weights: dict[str, torch.Tensor]) -> np.ndarray:

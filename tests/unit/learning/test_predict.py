@@ -29,6 +29,7 @@ from hierfl.learning.inference.predictor import TorchPredictor
 from hierfl.learning.inference.scores_file import open_scores_file
 from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
 from hierfl.learning.training.tasks import make_task
+from tests.expected_warnings import NOTHING_HELD_OUT, expect_warnings
 
 GARDEN = """
 runtime: memory
@@ -60,7 +61,8 @@ def garden(tmp_path_factory):
             for row in ROWS * 40:
                 table.writerow(row | {"soil": row["soil"] + rng.normal()})
     (folder / "t.yaml").write_text(GARDEN)
-    api.run(folder / "t.yaml", out=folder / "run", progress=False)
+    with expect_warnings(NOTHING_HELD_OUT):
+        api.run(folder / "t.yaml", out=folder / "run", progress=False)
     return folder / "run"
 
 
@@ -89,12 +91,12 @@ def test_tables_of_any_library_are_matched_by_name(garden, kind):
     assert model.predict(tables()[kind]).tolist() == ["dry", "wet"]
 
 
-@pytest.mark.filterwarnings("ignore::FutureWarning")
 def test_columns_can_be_given_in_the_former_way(garden):
     soil, heat = np.array([10.0, 60.0, np.nan]), np.full(3, 20.0)
     model = api.load_model(garden).predictor
     assert model.facts.sources == ("heat", "soil", "town")
-    scores = model.of_columns([heat, soil], [["Oslo", "Bern", None]])
+    with pytest.warns(FutureWarning, match=r"of_columns.* is now scores"):
+        scores = model.of_columns([heat, soil], [["Oslo", "Bern", None]])
     assert scores["class"].tolist() == ["dry", "wet", None]
 
 

@@ -19,6 +19,12 @@ from hierfl.errors import DataError, HierflError
 from hierfl.learning.models.encoder import load_encoder
 from hierfl.learning.models.network_files import fetch_network_folder
 from hierfl.learning.runtime.torch_settings import declare_torchvision_operators
+from tests.expected_warnings import (
+    LACKING_CLASSES,
+    NO_BETTER_THAN_BASELINE,
+    NOTHING_HELD_OUT,
+    allow_warnings,
+)
 from tests.unit.conftest import Run
 from tests.unit.learning.toy_encoders import CLASSES, TEXTS, config_of
 
@@ -105,6 +111,7 @@ def offline(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=os.environ | away, capture_output=True, text=True)
 
 
+@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE, NOTHING_HELD_OUT)
 def test_a_folder_carries_its_encoder(hierfl: Run) -> None:
     photos = Data(([photo(n) for n in range(6)], ["temple", "flower"] * 3))
     run(config_of(photos, RESNET), out="run")
@@ -117,6 +124,7 @@ def test_a_folder_carries_its_encoder(hierfl: Run) -> None:
 
 
 @pytest.mark.parametrize("name", [RESNET, DINO, MINILM])
+@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE, NOTHING_HELD_OUT)
 def test_a_graph_goes_from_the_sample_to_the_class(name: str, hierfl: Run) -> None:
     runtime = pytest.importorskip("onnxruntime")
     pytest.importorskip("onnxscript")

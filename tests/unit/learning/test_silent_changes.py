@@ -16,6 +16,7 @@ from hierfl.config import make_config
 from hierfl.errors import DataError
 from hierfl.learning.models import embeddings
 from hierfl.learning.training.node_data import load_all_node_data, load_node_data
+from tests.expected_warnings import CONSTANT_COLUMN, NOTHING_HELD_OUT, allow_warnings
 
 ROWS = 60
 THIRD = np.float32(1 / 3)
@@ -81,6 +82,7 @@ def test_small_real_differences_keep_their_deviation(values):
 
 
 @pytest.mark.medium
+@allow_warnings("rounding errors", NOTHING_HELD_OUT, CONSTANT_COLUMN)
 def test_slightly_different_constant_does_not_decide_predictions():
     write_column("a", [0.3, 0.1 + 0.2])
     write_column("b", [0.3])
@@ -155,6 +157,7 @@ def test_truncated_texts_are_counted_even_if_their_vectors_are_cached(monkeypatc
 
 
 @pytest.mark.medium
+@allow_warnings("rounding errors", NOTHING_HELD_OUT)
 def test_a_run_in_memory_warns_once_for_each_device(caplog):
     for name in "ab":
         write_column(name, [0.3, 0.30000004])
@@ -174,6 +177,7 @@ def write_series(name, input_offset, target_offset):
 
 
 @pytest.mark.medium
+@allow_warnings(NOTHING_HELD_OUT)
 def test_series_and_targets_with_large_offsets_keep_their_precision():
     topology = make_topology(dataset={"npz": {}}) | {"task": "regression"}
     topology["algorithm"] |= {"rounds": 6}

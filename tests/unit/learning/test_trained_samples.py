@@ -7,6 +7,12 @@ import hierfl
 from hierfl.config import make_config
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.trained_samples import check_held_out_samples
+from tests.expected_warnings import (
+    NO_BETTER_THAN_BASELINE,
+    SAME_DATA,
+    allow_warnings,
+    expect_warnings,
+)
 
 VALUES = np.random.default_rng(0).normal(size=200).round(4)
 
@@ -89,6 +95,7 @@ def test_a_damaged_record_is_named_and_replaced(tmp_path, caplog):
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("kind", "node"), [("own", "a"), ("iid", "cloud")])
+@allow_warnings("seed was 1 when", "held-out samples were", SAME_DATA, NO_BETTER_THAN_BASELINE)
 def test_a_run_knows_the_samples_of_its_grandparent(tmp_path, caplog, kind, node):
     write_rows(tmp_path, range(200))
     start = None
@@ -104,6 +111,8 @@ def test_a_run_knows_the_samples_of_its_grandparent(tmp_path, caplog, kind, node
         ) == (number > 0)
 
 
+@allow_warnings(NO_BETTER_THAN_BASELINE)
+@expect_warnings(SAME_DATA, "data.validation was 0 when")
 def test_a_start_that_held_out_nothing_causes_a_warning(tmp_path, caplog):
     write_rows(tmp_path, range(200))
     first = hierfl.run(make_topology(tmp_path, {"validation": 0}), out=tmp_path / "first")

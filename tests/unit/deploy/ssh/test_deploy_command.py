@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,6 @@ from tests.unit.deploy.ssh.shelf import UNITS
 STATUS = ("deploy", "status", "tree.yaml")
 
 
-@pytest.mark.filterwarnings("ignore:.*--do")
 @pytest.mark.parametrize(
     "line",
     [
@@ -25,7 +25,9 @@ STATUS = ("deploy", "status", "tree.yaml")
     ],
 )
 def test_each_spelling_of_an_action(shelf, hierfl, line) -> None:
-    done = hierfl("deploy", *line.split())
+    former_option = pytest.warns(FutureWarning, match="--do status is now hierfl deploy status")
+    with former_option if "--do" in line else nullcontext():
+        done = hierfl("deploy", *line.split())
     assert done.code == 0 and done.out.count("active (running)") == 4
 
 

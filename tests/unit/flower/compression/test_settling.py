@@ -19,8 +19,6 @@ from tests.unit.flower.compression.training import (
     make_regression_data,
 )
 
-pytestmark = pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
-
 
 @pytest.fixture(autouse=True, scope="module")
 def _one_thread():
@@ -122,6 +120,8 @@ ESTIMATORS = {
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", ESTIMATORS)
+@pytest.mark.filterwarnings("ignore:lbfgs failed to converge")  # a round has few iterations
+@pytest.mark.filterwarnings("ignore:Best performing initialization did not converge")
 def test_an_estimator_of_scikit_learn_settles(name):
     assert compare(ESTIMATORS[name])[0] < 0.01
 
