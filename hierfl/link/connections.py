@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cache
 from itertools import count
+from typing import TYPE_CHECKING
 
 import grpc
 import grpc.aio
@@ -24,11 +25,13 @@ from hierfl.link.connector import ParentBusy, ParentConnector
 from hierfl.link.frame_writer import BallotAccumulator, FrameWriter, parse_bundle
 from hierfl.link.frames import FrameParser, FrameReader, StepAnswer, WireFrame
 from hierfl.link.host_names import needs_lookup
-from hierfl.link.message_session import MessageSession
 from hierfl.link.network_meter import DOWN, UP
 from hierfl.link.paced_calls import PACED_METADATA, STREAM_ERRORS, PacedStream
 from hierfl.link.usage_reporter import UsageReporter
 from hierfl.tls.signing import NodeSigner
+
+if TYPE_CHECKING:  # a node that waits between runs uses this module without Flower
+    from hierfl.link.message_session import MessageSession
 
 MAX_UNREAD_FRAMES = 64
 """The maximum number of frames queued for a child; a parent sends only a few between replies."""
