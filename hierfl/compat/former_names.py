@@ -95,6 +95,8 @@ hierfl.cli.flower:Certs hierfl.cli.flower:CertsOption
 hierfl.cli.flower:HOME hierfl.cli.flower:DEFAULT_FLOWER_HOME
 hierfl.cli.flower:Home hierfl.cli.flower:FlowerHomeOption
 hierfl.cli.flower:Port hierfl.cli.flower:SuperNodePortOption
+hierfl.cli.machines:DEPLOY_VERBS hierfl.compat.adapters.deploy_command:DEPLOY_VERBS
+hierfl.cli.machines:deploy hierfl.compat.adapters.deploy_command:deploy
 hierfl.cli.machines:Node hierfl.cli.machines:NodeArgument
 hierfl.cli.machines:Run hierfl.cli.machines:TestbedRunOption
 hierfl.cli.machines:VERBS hierfl.cli.deployments:COMMAND_BY_ACTION

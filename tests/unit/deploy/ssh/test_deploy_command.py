@@ -93,3 +93,12 @@ def test_without_a_terminal_the_option_is_named(shelf, hierfl, monkeypatch) -> N
     done = hierfl(*STATUS)
     assert done.code == 1 and "--ask-sudo" in done.err
     assert hierfl(*STATUS, "--ask-sudo")[::2] == (0, "")
+
+
+def test_the_function_of_earlier_releases_takes_an_action_or_previews(shelf, capsys) -> None:
+    with pytest.warns(FutureWarning, match="hierfl.cli.machines.deploy is now"):
+        from hierfl.cli.machines import deploy
+    deploy(["tree.yaml", "status"], Path("hosts.yaml"))
+    assert capsys.readouterr().out.count("active (running)") == 4
+    deploy(["tree.yaml"], Path("hosts.yaml"))
+    assert "Nothing was changed" in capsys.readouterr().out
