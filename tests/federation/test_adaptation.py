@@ -14,7 +14,12 @@ from hierfl.learning.adaptation.new_device import make_new_device_config
 from hierfl.preflight.describe import print_config_summary
 from hierfl.protocol.adaptation_sums import AdaptationSums
 from hierfl.runs.repeated import NextRun
-from tests.expected_warnings import NOTHING_HELD_OUT, expect_warnings
+from tests.expected_warnings import (
+    NOTHING_HELD_OUT,
+    UNCHANGED_PARAMETERS,
+    allow_warnings,
+    expect_warnings,
+)
 from tests.truth.answers import run_command
 from tests.truth.sites import draw_rows, make_site_topology, read_description, write_rows
 
@@ -89,6 +94,7 @@ def test_devices_adapt_with_overlap(topology, tmp_path):
 
 
 @pytest.mark.medium
+@allow_warnings(UNCHANGED_PARAMETERS)  # the noisy votes on a bias can cancel out
 def test_with_noise_no_figure_leaves_a_device(topology, tmp_path, monkeypatch):
     keys = [NOISE, "data.standardize=none"]
     received = []

@@ -18,6 +18,7 @@ from hierfl.planning.plan import resolve_config
 from hierfl.preflight.describe import print_config_summary
 from hierfl.preflight.run_config import describe_unused_run_config
 from tests.expected_warnings import (
+    CONSTANT_COLUMN,
     LACKING_CLASSES,
     NO_BETTER_THAN_BASELINE,
     NOTHING_HELD_OUT,
@@ -202,7 +203,7 @@ def test_ef_lion_is_not_advised(data, keys, capsys):
         pytest.param("process", marks=pytest.mark.slow),
     ],
 )
-@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE, UNCOVERED_CLASS)
+@allow_warnings(CONSTANT_COLUMN, LACKING_CLASSES, NO_BETTER_THAN_BASELINE, UNCOVERED_CLASS)
 def test_ef_lion_is_advised_for_devices_own_data(runtime, capsys):
     edges = [{"name": "north", "edges": CLUSTERS}]
     topology = make_classifier(OWN | {"dataset": own.load_skewed_digits}, edges=edges)

@@ -17,6 +17,7 @@ from tests.expected_warnings import (
     DIFFERENT_UNITS,
     NO_BETTER_THAN_BASELINE,
     NO_TIME_COLUMN,
+    UNCHANGED_PARAMETERS,
     UNUSUAL_PRIVATE_DATA,
     allow_warnings,
 )
@@ -103,7 +104,7 @@ def test_metrics_baselines_and_times_are_those_of_a_plain_loop(hours, days):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("standardize", [None, "none", "device"])
-@allow_warnings(NO_BETTER_THAN_BASELINE, DIFFERENT_UNITS)
+@allow_warnings(NO_BETTER_THAN_BASELINE, DIFFERENT_UNITS, UNCHANGED_PARAMETERS)
 def test_the_model_starts_as_no_change(standardize):
     log = make_log(0, 300)
     keys = init_forecast([log, log | {"y": 3 * log["y"]}])
@@ -174,7 +175,7 @@ def test_several_targets_of_alternating_series_are_evaluated_as_they_are_predict
 
 
 @pytest.mark.medium
-@allow_warnings(NO_BETTER_THAN_BASELINE)
+@allow_warnings(NO_BETTER_THAN_BASELINE, UNCHANGED_PARAMETERS)
 def test_a_later_run_with_other_columns_and_scales_starts_with_the_same_forecasts():
     log = make_log(0, 400)
     keys = init_forecast([log])

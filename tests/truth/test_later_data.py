@@ -105,6 +105,11 @@ def score_future(scenario: Scenario, model, seed: int, future: int) -> float:
     ],
 )
 @allow_warnings(OPTIMISTIC, r"\bfall\b", NO_BETTER_THAN_BASELINE, DIFFERENT_UNITS, NO_TIME_COLUMN)
+@allow_warnings(
+    "it leaves out .* of its rows",  # outages
+    "is forecast without its own past",  # wear
+    "seem swapped",  # random walks can cross
+)
 def test_the_reported_metric_holds_on_later_data(name, seed, tmp_path, caplog):
     scenario = SCENARIOS[name]
     summary = train_on_past(scenario, seed, tmp_path).summary

@@ -19,6 +19,7 @@ from hierfl.planning.plan import resolve_config
 from tests.expected_warnings import (
     ABSENT_NODES,
     NO_BETTER_THAN_BASELINE,
+    NO_TIME_COLUMN,
     UNUSUAL_PRIVATE_DATA,
     WORSE_THAN_LAST_MODEL,
     allow_warnings,
@@ -54,6 +55,7 @@ QUICK_CASES = [make_plain_case(parse_choices(text)) for text in QUICK_CHOICES]
 
 ALLOW_WARNINGS_OF_FEATURES = allow_warnings(
     ABSENT_NODES,  # with `mobility`, an edge may have no device
+    NO_TIME_COLUMN,  # `missing` in a table without times
     UNUSUAL_PRIVATE_DATA,  # with `privacy`, in place of a remark on missing values
     "lowered to the cloud's 1 edge",  # `strategy` with `regions`
     WORSE_THAN_LAST_MODEL,  # `repeat`

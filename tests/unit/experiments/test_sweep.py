@@ -19,8 +19,11 @@ from hierfl.runs.folder import claim_run_folder
 from tests.system.harness import started
 from tests.unit.conftest import Run
 
+ALLOW_FORMER_SET = pytest.mark.filterwarnings("ignore:hierfl sweep --set KEY=A,B is now --grid")
+
 
 @pytest.mark.slow
+@ALLOW_FORMER_SET
 def test_all_combinations_are_run_once_and_seeds_are_averaged(hierfl: Run, tree: Path) -> None:
     command = (
         "sweep",
@@ -69,6 +72,7 @@ def test_one_value_of_everything_is_one_run(hierfl: Run, tree: Path) -> None:
 
 
 @pytest.mark.slow
+@ALLOW_FORMER_SET
 def test_a_task_without_accuracy_reports_its_loss(hierfl: Run, tree: Path) -> None:
     code, out, err = hierfl(
         "sweep",
@@ -90,6 +94,7 @@ def test_a_task_without_accuracy_reports_its_loss(hierfl: Run, tree: Path) -> No
 
 
 @pytest.mark.slow
+@ALLOW_FORMER_SET
 def test_a_run_that_fails_is_a_row_without_metrics(hierfl: Run, tree: Path) -> None:
     code, out, err = hierfl(
         "sweep",

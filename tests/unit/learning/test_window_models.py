@@ -83,6 +83,7 @@ def test_columns_can_be_moved_scaled_added_and_dropped(name):
 
 @pytest.mark.slow
 @all_models
+@pytest.mark.filterwarnings(r"ignore:`isinstance\(treespec, LeafSpec\)` is deprecated")
 def test_onnx_computes_the_same(name, tmp_path):
     runtime = pytest.importorskip("onnxruntime")
     pytest.importorskip("onnxscript")

@@ -248,6 +248,7 @@ class ProximalSGD(SGD):
 @pytest.mark.parametrize(
     "way", ["inner step", "further argument", pytest.param("compiled", marks=pytest.mark.medium)]
 )
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")
 def test_unusual_steps_with_the_apps_own_gradient_buffers(way):
     def train(name):
         net = make_net()

@@ -43,6 +43,7 @@ def test_a_node_that_ignores_the_exact_vectors_takes_part() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:__array__ implementation doesn't accept a copy keyword")
 def test_a_keras_model_with_batch_norm_learns(monkeypatch, tmp_path) -> None:
     monkeypatch.setenv("KERAS_BACKEND", "torch")
     monkeypatch.setenv("KERAS_HOME", str(tmp_path))
