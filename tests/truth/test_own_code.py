@@ -14,6 +14,7 @@ from hierfl.learning.inference.export import export_model
 from hierfl.preflight.describe import print_config_summary
 from tests.expected_warnings import (
     NO_BETTER_THAN_BASELINE,
+    UNCHANGED_PARAMETERS,
     UNCOVERED_CLASS,
     UNUSED_LOADER_SETTING,
     allow_warnings,
@@ -30,6 +31,8 @@ ALLOW_WARNINGS_OF_ROWS = allow_warnings(
     "the model returns probabilities",
     "compare standardized outputs with raw targets",
     "it is not known which one is the target",
+    "Your loss gets the samples as they are",
+    "a trial does not show that your loss standardizes the targets",
 )
 """A run has only eight steps, and some of the `ROWS` have a doubtful task on purpose."""
 
@@ -150,6 +153,7 @@ def test_devices_hold_out_samples_and_adapt(name, tmp_path):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", ["raw loss", "standardized loss", "values in their shape"])
+@allow_warnings(UNUSED_LOADER_SETTING, UNCHANGED_PARAMETERS)
 def test_a_regression_learns_and_keeps_its_answers_on_other_data(name, tmp_path):
     algorithm = {"lr": 0.05, "edge_steps": 5, "rounds": 40, "schedule": "cosine"}
     assert train(tmp_path / "first", name, is_own=True, algorithm=algorithm).summary["r2"] > 0.95
@@ -165,7 +169,7 @@ def test_a_regression_learns_and_keeps_its_answers_on_other_data(name, tmp_path)
 @pytest.mark.medium
 @pytest.mark.parametrize("name", ["one logit", "values in their shape", "tokens with targets"])
 @ALLOW_WARNINGS_OF_ROWS
-@allow_warnings(UNUSED_LOADER_SETTING)
+@allow_warnings(UNUSED_LOADER_SETTING, UNCHANGED_PARAMETERS)
 def test_the_rule_holds_with_differential_privacy(name, tmp_path):
     algorithm = {"edge_steps": 2, "rounds": 1}
     check_combination(name, tmp_path, privacy={"epsilon": 8}, algorithm=algorithm)

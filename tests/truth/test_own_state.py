@@ -40,6 +40,7 @@ from tests.truth.own_state import (
     OTHER_SAVED_METRICS, "your code changes", "parameters have not changed", NO_BETTER_THAN_BASELINE
 )
 @pytest.mark.filterwarnings("ignore:torch.ao.quantization is deprecated")
+@pytest.mark.filterwarnings("ignore:Please use quant_min and quant_max")
 def test_unshared_state_is_named(name, is_own, tmp_path):
     with expect_warnings(re.escape(NAMED[name][2])):
         lines = list_warnings(train(tmp_path, name, is_own))
@@ -134,6 +135,7 @@ def test_validate_names_what_one_batch_shows(name, tmp_path):
 )
 @allow_warnings("(your code|the evaluation) changes", OTHER_SAVED_METRICS, "0.running_mean")
 @pytest.mark.filterwarnings("ignore:torch.ao.quantization is deprecated")
+@pytest.mark.filterwarnings("ignore:Please use quant_min and quant_max")
 def test_only_training_steps_change_the_buffers(name, tensor, low, high, tmp_path):
     train(tmp_path, name, is_own=True)
     assert low <= load_file(tmp_path / "model.safetensors")[tensor] <= high

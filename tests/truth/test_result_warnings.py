@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import hierfl
 from hierfl.report.page import render_report
+from tests.expected_warnings import CONSTANT_COLUMN, UNCOVERED_CLASS, allow_warnings
 from tests.system import harness
 from tests.system.regression_app import write_regression_app
 from tests.truth import advised_code as own
@@ -109,6 +110,7 @@ def test_a_comparison_issues_a_warning_of_its_runs_once():
 
 
 @pytest.mark.slow
+@allow_warnings(CONSTANT_COLUMN, UNCOVERED_CLASS)
 def test_a_resumed_run_keeps_what_its_enrolment_has_found(monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]), prepend=os.pathsep)
     data = {"dataset": own.load_same_digits, "partition": {"kind": "own"}, "validation": 0.2}
