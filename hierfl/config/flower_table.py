@@ -67,7 +67,7 @@ parent = ""
 rounds = 1
 reserve = 0
 config = ""
-# Keys of the topology (topology.md). "" stands for the default. Lists and mappings are
+# Keys of the topology (`hierfl docs topology`). "" stands for the default. Lists and mappings are
 # written as YAML in a string: model = "{{mlp: {{hidden: [64]}}}}".
 name = "flower"
 security.insecure = false
