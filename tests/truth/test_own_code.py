@@ -114,6 +114,7 @@ def check_combination(name, folder, is_own=False, **keys):
 @pytest.mark.parametrize("name", COMBINATIONS)
 @ALLOW_WARNINGS_OF_ROWS
 @ALLOW_DETECTOR_INDEXING
+@allow_warnings(UNCHANGED_PARAMETERS)
 def test_metrics_predictions_and_export_equal_plain_pytorch(name, is_own, tmp_path):
     check_combination(name, tmp_path, is_own)
 

@@ -146,6 +146,7 @@ def test_export(project, layout, hierfl) -> None:
 @pytest.mark.medium
 @pytest.mark.parametrize("is_of_0_8_0", [False, True])
 @pytest.mark.parametrize(("layout", "place"), [("misleading", "inside"), ("named", "inside")])
+@pytest.mark.filterwarnings("ignore:security.certs.*which is in the current folder, is now")
 def test_an_export_of_a_run_from_elsewhere(project, is_of_0_8_0, hierfl, tmp_path) -> None:
     config = load_config(project.topology)
     patterns = (
