@@ -251,7 +251,7 @@ def restart_after_run(
         is_first: whether this is the first run, in which a configuration error or a bug ends the
             command.
         skip_run: waits for the end of a run in which the node takes no part; None for the cloud.
-        folder: the cloud's run folder. If its run fits no longer, the next run begins at once.
+        folder: the cloud's run folder. If its run does not fit, the next run begins at once.
     """
     if config.repeat is None:
         yield
