@@ -32,8 +32,8 @@ import pathlib, sys, time
 if "cloud" in sys.orig_argv:
     from hierfl.runs.repeated import NextRun
 
-    def wait_until_due(self, count_new_rows):
-        while not pathlib.Path({!r}).exists():
+    def wait_until_due(self, count_new_rows, is_requested):
+        while not (is_requested() or pathlib.Path({!r}).exists()):
             time.sleep(0.1)
 
     NextRun.wait_until_due = wait_until_due
