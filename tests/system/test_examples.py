@@ -20,8 +20,8 @@ from tests.system.harness import ENVIRONMENT, hierfl, metrics, started
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
-LIMIT_S = 400
-"""The most seconds of one command."""
+LIMIT_S = 900
+"""The most seconds of one command. Four devices may fine-tune GPT-2 on less than one slow core."""
 
 pytestmark = pytest.mark.system
 

@@ -167,6 +167,7 @@ def test_each_feature_is_in_a_quick_case():
 
 
 @pytest.mark.slow(cases=8)
+@pytest.mark.timeout(1800)  # up to nine runs; with noise, each sample has a gradient of its own
 @pytest.mark.parametrize("case", CASES, ids=describe_case)
 @ALLOW_WARNINGS_OF_FEATURES
 @allow_warnings(NO_BETTER_THAN_BASELINE)  # one of the runs has noise as its labels
