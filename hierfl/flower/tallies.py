@@ -47,7 +47,7 @@ class TensorTally(ABC):
     )
     advice_on_weights = (
         "all get the same gradients. Load the server's model before training, and for personal "
-        "layers, use --votes-per-round 8 instead"
+        "layers, try the experimental --votes-per-round 8 instead"
     )
 
     def __init__(self, layout: Layout) -> None:

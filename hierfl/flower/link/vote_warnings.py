@@ -53,7 +53,7 @@ class VoteFinding(StrEnum):
     NOT_FINITE = "a node has left its vote, since its weights are not finite. Lower the rate"
     NO_WEIGHT = (
         "the replies have no metric num-examples, so all nodes have the same weight in a vote. If "
-        "your strategy weights them, add that metric, and use --votes-per-round"
+        "your strategy weights them, add that metric, and try the experimental --votes-per-round"
     )
     STEP_UNDONE = (
         "the app has undone a step, as meta-learning does, and a vote's result with it. That "
@@ -65,11 +65,12 @@ class VoteFinding(StrEnum):
     )
     PERSONAL_WEIGHTS = (
         "weights that are not in the reply take part in --vote, so personal layers learn from the "
-        "whole cluster. Use --votes-per-round 8 instead, which leaves them alone"
+        "whole cluster. Leave out --vote, or try the experimental --votes-per-round 8 instead, "
+        "which leaves them alone"
     )
     GROWING_RESIDUAL = (
         "the rounding error of --vote keeps growing. If the loss does too, lower the momentum "
-        "or the rate, or use --votes-per-round 8 instead"
+        "or the rate, or try the experimental --votes-per-round 8 instead"
     )
 
 
@@ -99,5 +100,6 @@ def judge_gradient_votes(departures: Sequence[pb.OptimizerDeparture]) -> Iterato
         if sum(gaps) / 2 > MAX_MISPLACED_WEIGHT:
             yield (
                 "--vote gives each node's steps the same weight, but their numbers do not follow "
-                "the strategy's weights, such as num-examples. Use --votes-per-round instead"
+                "the strategy's weights, such as num-examples. Leave out --vote, or try the "
+                "experimental --votes-per-round instead"
             )
