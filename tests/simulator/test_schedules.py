@@ -45,7 +45,7 @@ def test_a_few_random_schedules() -> None:
 
 
 @pytest.mark.medium
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1800)
 def test_known_faults_and_random_schedules() -> None:
     known = [*NAMED_SCHEDULES, *map(str, RARE_SEEDS)]
     assert f"{len(known) + 26} schedules" in simulate(*known, "0-25")

@@ -29,8 +29,8 @@ from tests.system.superlink import EXAMPLE, flower, tool
 
 pytestmark = pytest.mark.system
 
-FLOWER_S = 240
-"""Seconds that two rounds may take on Flower's own runtime."""
+FLOWER_S = 500
+"""Seconds that three rounds may take on Flower's own runtime."""
 
 
 def run_app(app: Path, nodes: int, tmp_path: Path, *sets: str) -> tuple[Any, str]:
