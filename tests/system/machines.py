@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import re
-import select
+import selectors
 import shutil
 import subprocess
 import sys
@@ -162,9 +162,15 @@ class Lab(ExitStack):
         os.close(terminal)
         shown = ""
         self.callback(process.kill)
-        with open(user, "r+b", buffering=0) as screen, suppress(OSError):
+        with (
+            open(user, "r+b", buffering=0) as screen,
+            # `select` takes no descriptor above 1023, which a worker reaches in a long run.
+            selectors.DefaultSelector() as selector,
+            suppress(OSError),
+        ):
+            selector.register(screen, selectors.EVENT_READ)
             while True:
-                if not select.select([screen], [], [], PATIENCE_S)[0]:
+                if not selector.select(PATIENCE_S):
                     process.kill()
                 shown += screen.read(4096).decode(errors="replace")  # fails at the command's end
                 for pattern, answer in answers.items():
