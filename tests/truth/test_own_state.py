@@ -115,7 +115,7 @@ def test_with_noise_only_the_devices_name_the_state(tmp_path, caplog):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", ["number", "parameters of the loss", "extra state"])
-@allow_warnings(OTHER_SAVED_METRICS)
+@allow_warnings(OTHER_SAVED_METRICS, NO_BETTER_THAN_BASELINE)
 def test_validate_names_what_one_batch_shows(name, tmp_path):
     with expect_warnings(re.escape(NAMED[name][2])):
         train(tmp_path, name)
