@@ -198,6 +198,12 @@ class VotingRound:
 
     # -- beyond StepRound ------------------------------------------------------------------------
 
+    @property
+    def counted_ballots(self) -> dict[str, int]:
+        """How many ballots of each device have counted in the round, by name; zeros are omitted."""
+        names = self._roster.names
+        return {names[node_id]: len(losses) for node_id, losses in self._losses.items()}
+
     def add_voter(self, node_id: int, examples: int) -> None:
         """Let a device vote that got the base model late; `examples` is its sample count."""
         voter: VoterState[np.ndarray] = self._roster.of(node_id).voter
