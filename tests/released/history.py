@@ -28,6 +28,7 @@ COMMITS = (
     "ce81d056",
     "d77c58e0",
     "f0fd1e17",
+    "258eee9f",
 )
 """The releases from 0.1.0 on, in their order; the second and third are both 0.2.0."""
 

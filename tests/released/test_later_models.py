@@ -34,6 +34,7 @@ READ_BY = {
     "ce81d056": {"alarms", "forecast", "adapted", "local-clock", "recent-past"},
     "d77c58e0": {"alarms", "forecast", "adapted", "local-clock", "recent-past"},
     "f0fd1e17": {"alarms", "forecast", "adapted", "local-clock", "recent-past"},
+    "258eee9f": {"alarms", "forecast", "adapted", "local-clock", "recent-past"},
 }
 """The models that a release must still read. It must refuse the others."""
 

@@ -28,6 +28,7 @@ RELEASES = {
     "0.8.0": "ce81d056",
     "0.9.0": "d77c58e0",
     "0.10.0": "f0fd1e17",
+    "0.11.0": "258eee9f",
 }
 RUN = Path("run")
 JOURNAL = RUN / "checkpoints/replies"
@@ -129,6 +130,7 @@ def read_files(folder: Path) -> dict[str, bytes]:
         ("0.8.0", "OneBit edges"),
         ("0.9.0", "compress edges"),
         ("0.10.0", "compress relay"),
+        ("0.11.0", "compress edges"),
         ("0.7.0", "OneBit loop sampled"),
         ("now", "compress sampled relay"),
         ("now", "compress OneBit loop"),
