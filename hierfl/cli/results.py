@@ -47,19 +47,19 @@ def report(
 ) -> None:
     """Write a report of one or several runs as one HTML file.
 
-    A folder of runs that follow each other stands for all of these runs.
+    A folder of runs that follow each other stands for all of these runs,
+    each labelled with the settings or code in which it differs from the one before.
     Given the CSV files of a script's `nodes_csv`, it draws their timelines in ./report.html.
 
     Example: hierfl report runs/first runs/second -o comparison.html
     """
-    from hierfl.report.page import render_report, render_script_report
-    from hierfl.runs.results import load_run_results
+    from hierfl.report.page import render_script_report
 
     file = out or Path(RunFiles.REPORT)
     if all(path.suffix == ".csv" and path.is_file() for path in runs):
         text = render_script_report(runs)
     else:
-        text = render_report(load_run_results([*chain.from_iterable(map(_list_folder_runs, runs))]))
+        text = _render_folders(runs)
         if out is None and len(runs) == 1:
             file = runs[0] / RunFiles.REPORT
     try:
@@ -71,13 +71,25 @@ def report(
     print(f"report: {file}")
 
 
-def _list_folder_runs(folder: Path) -> list[Path]:
-    """Return the numbered runs in a folder of runs; any other path stands for itself."""
-    from hierfl.runs.repeated import list_runs
+def _render_folders(folders: list[Path]) -> str:
+    """Return the report of run folders; a folder of numbered runs stands for these runs."""
+    from hierfl.report.page import render_report, render_series_report
+    from hierfl.report.run_series import build_series, list_series_folders
+    from hierfl.runs.results import load_run_results
 
-    if (folder / RunFiles.CONFIG).exists():
-        return [folder]
-    return [run for run in list_runs(folder) if (run / RunFiles.CONFIG).exists()] or [folder]
+    groups = [list_series_folders(folder) or [folder] for folder in folders]
+    # All runs are loaded together, so that equal numbers get the names of their parents.
+    loaded = iter(load_run_results([*chain.from_iterable(groups)]))
+    labelled = []
+    for group in groups:
+        results = [*islice(loaded, len(group))]
+        if len(results) == 1:
+            labelled += results
+        elif len(groups) == 1:
+            return render_series_report(build_series(results))
+        else:
+            labelled += [run.label_result() for run in build_series(results)]
+    return render_report(labelled)
 
 
 def status(

@@ -31,6 +31,7 @@ MAX_TOOLTIPS = 30
 
 X_AXIS_FORMATS: dict[str, tuple[str, Callable[[float], str]]] = {
     "round": ("round", "{:,.0f}".format),
+    "run": ("run", "{:,.0f}".format),
     "bytes": ("payload sent and received by a device", format_bytes),
     "bytes_all": ("payload on all links", format_bytes),
     "joules": ("energy", format_energy),
@@ -164,7 +165,7 @@ def render_line_chart(
     to_x, x_ticks = _build_x_axis(
         xs, x == "bytes" and min(xs) > 0 and max(ends) > LOG_AXIS_RATIO * min(ends), left, right
     )
-    x_ticks = [tick for tick in x_ticks if x != "round" or tick % 1 == 0]
+    x_ticks = [tick for tick in x_ticks if x not in ("round", "run") or tick % 1 == 0]
     to_y = _make_linear_scale(low, high, CHART_HEIGHT - MARGIN_BOTTOM, MARGIN_TOP)
     bottom = CHART_HEIGHT - MARGIN_BOTTOM
     parts = [

@@ -11,17 +11,24 @@ from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
 from hierfl.report.adaptation import render_adaptation_section, render_false_alarms_section
 from hierfl.report.baselines import BASELINE_CSS, render_baselines_section
-from hierfl.report.chart import CHART_CSS
+from hierfl.report.chart import CHART_CSS, COLOUR_COUNT, DASH_STYLE_COUNT
 from hierfl.report.costs import render_costs_section, summarize_node_costs
 from hierfl.report.headline import describe_result
 from hierfl.report.round_times import RoundTimes, choose_rounds, group_rounds
-from hierfl.report.run_charts import render_main_chart, render_metric_charts, render_pace_charts
+from hierfl.report.run_charts import (
+    render_main_chart,
+    render_metric_charts,
+    render_pace_charts,
+    render_series_chart,
+)
+from hierfl.report.run_series import LIST_HEADERS, SeriesRun
 from hierfl.report.sections import (
     render_config_differences,
     render_configurations,
     render_events_table,
     render_faults_table,
     render_results_table,
+    render_table,
     render_traffic_table,
 )
 from hierfl.report.timeline import TIMELINE_CSS, render_timeline
@@ -31,6 +38,9 @@ from hierfl.units import format_count
 
 MAX_OPEN_TIMELINES = 4
 """The number of runs whose timelines are visible without a click."""
+
+MAX_DRAWN_RUNS = COLOUR_COUNT * DASH_STYLE_COUNT
+"""The number of curves that a chart can tell apart. Of a longer series, a few runs are drawn."""
 
 REPORT_CSS = """\
 :root { color-scheme: light dark; --fg: #1c2330; --bg: #fff; --dim: #667085; --line: #e4e7ec;
@@ -84,6 +94,42 @@ def render_report(runs: Sequence[RunResult]) -> str:
     title = (
         runs[0].config.name if len(runs) == 1 else f"{format_count(len(runs), 'run')} side by side"
     )
+    return _render_document(title, f"<h1>{escape(title)}</h1>{_render_runs(runs)}")
+
+
+def render_series_report(series: Sequence[SeriesRun]) -> str:
+    """Return the report of runs that follow each other, as a complete HTML document.
+
+    Args:
+        series: at least two runs, oldest first. If there are more than `MAX_DRAWN_RUNS`, all are
+            listed, but only a few are drawn.
+    """
+    title = f"{format_count(len(series), 'run')} side by side"
+    table = render_table(LIST_HEADERS, (run.format_cells() for run in series))
+    if len(series) <= MAX_DRAWN_RUNS:
+        body = _render_runs([run.label_result() for run in series], f"<h2>Runs</h2>{table}")
+    else:
+        drawn = [run.label_result() for run in _choose_drawn_runs(series)]
+        body = (
+            f"{render_series_chart(series)}"
+            f'<details class="run"><summary>All runs</summary>{table}</details>'
+            f"<h2>{len(drawn)} of these runs</h2>"
+            '<p class="sub">These are the latest runs with a change, and the last runs. '
+            "To compare others, give their folders to <code>hierfl report</code>.</p>"
+            f"{_render_runs(drawn)}"
+        )
+    return _render_document(title, f"<h1>{escape(title)}</h1>{body}")
+
+
+def _choose_drawn_runs(series: Sequence[SeriesRun]) -> list[SeriesRun]:
+    """Return a run for each colour: the last run, the last changes, and then the last others."""
+    last, *others = reversed(range(len(series)))
+    others.sort(key=lambda index: series[index].change.is_repetition)
+    return [series[index] for index in sorted([last, *others][:COLOUR_COUNT])]
+
+
+def _render_runs(runs: Sequence[RunResult], below_main_chart: str = "") -> str:
+    """Render all that a report says about its runs; `below_main_chart` is further HTML."""
     tables = {run.folder: run.nodes for run in runs}
     rounds = {folder: group_rounds(table) for folder, table in tables.items()}
     explained = [
@@ -104,13 +150,13 @@ def render_report(runs: Sequence[RunResult]) -> str:
         "What differs in the configurations": render_config_differences,
         "Configuration": render_configurations,
     }
-    body = f"<h1>{escape(title)}</h1>{_render_subtitle(runs)}"
+    body = _render_subtitle(runs)
     body += f'<p class="result">{escape(describe_result(runs))}</p>'
-    body += _render_warnings(runs, tables) + render_main_chart(runs)
+    body += _render_warnings(runs, tables) + render_main_chart(runs) + below_main_chart
     for heading, section in sections.items():
         if content := section(runs):
             body += f"<h2>{heading}</h2>{content}"
-    return _render_document(title, body)
+    return body
 
 
 def render_script_report(files: Sequence[Path]) -> str:

@@ -16,6 +16,7 @@ from hierfl.report.chart import (
     render_legend,
     render_line_chart,
 )
+from hierfl.report.run_series import SeriesRun
 from hierfl.report.sections import (
     MAX_EVENTS,
     format_column_label,
@@ -60,14 +61,34 @@ def render_main_chart(runs: Sequence[RunResult]) -> str:
         return ""
     metric = names[0]
     series = [ChartSeries(run.label, _get_metric_points("round", metric, run)) for run in runs]
-    # Text scales with an SVG, so a wide one would be unreadable on a phone.
-    wide = render_line_chart(series, "round", metric, width=MAIN_CHART_WIDTH)
-    narrow = render_line_chart(series, "round", metric)
     return render_figure(
         f"{format_column_label(metric)} against round",
-        f'<div class="wide">{wide}</div><div class="narrow">{narrow}</div>',
+        _render_wide_chart(series, "round", metric),
         _render_runs_legend(runs),
     )
+
+
+def render_series_chart(series: Sequence[SeriesRun]) -> str:
+    """Render the finished runs' scores over their numbers as a wide HTML figure; "" without any."""
+    finished = [run for run in series if run.result.summary is not None]
+    if not finished:
+        return ""
+    metric = finished[-1].score_metric
+    points = [
+        (int(run.result.folder.name), score)
+        for run in finished
+        if (score := run.read_score(metric)) is not None
+    ]
+    label = format_column_label(metric)
+    chart = _render_wide_chart([ChartSeries(label, points)], "run", metric)
+    return render_figure(f"{label} of each finished run", chart)
+
+
+def _render_wide_chart(series: Sequence[ChartSeries], x: str, y: str) -> str:
+    # Text scales with an SVG, so a wide one would be unreadable on a phone.
+    wide = render_line_chart(series, x, y, width=MAIN_CHART_WIDTH)
+    narrow = render_line_chart(series, x, y)
+    return f'<div class="wide">{wide}</div><div class="narrow">{narrow}</div>'
 
 
 def render_chart_grid(*charts: str) -> str:

@@ -117,7 +117,7 @@ class NextRun:
             config = inherit_reader_settings(config, runs[-2] if model is None else model.parent)
             return cls(config, last, runs[-2])
         next_folder = locate_next_run(last)
-        clock = RepeatSchedule(repeat, _read_start_time(last))
+        clock = RepeatSchedule(repeat, read_start_time(last))
         is_finished = (last / RunFiles.SUMMARY).exists()
         if (
             not is_finished
@@ -227,7 +227,7 @@ def format_run_history(folder: Path) -> list[str]:
             outcome = (
                 describe_worse_model(worse) if worse else ", ".join(metric_texts[:2]) or "done"
             )
-            lines.append(f"run {run.name}, {format_time(_read_start_time(run))}: {outcome}")
+            lines.append(f"run {run.name}, {format_time(read_start_time(run))}: {outcome}")
     return lines
 
 
@@ -239,7 +239,7 @@ def _has_same_config(config: Config, run: Path) -> bool:
         return False
 
 
-def _read_start_time(run: Path) -> float:
+def read_start_time(run: Path) -> float:
     """Return when a run began, which is the modification time of its config.yaml; 0 if unknown."""
     try:
         return (run / RunFiles.CONFIG).stat().st_mtime
