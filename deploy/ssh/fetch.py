@@ -24,6 +24,7 @@ from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.process.replace_file import replace_folder
 from hierfl.quoting import escape_unprintable, quote_shell_path
+from hierfl.report.run_series import format_series
 from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.descent import Fate, TracedModel
 from hierfl.runs.earlier_results import link_or_copy
@@ -162,6 +163,7 @@ def _describe_copies(fetched: FetchedFolder, copies: Sequence[Path]) -> Iterator
     if sizes:
         news = f"Copied {format_count(len(sizes), 'new file')}, {format_bytes(sum(sizes))}"
     yield f"{news}. {fetched.path} has {format_count(len(list_runs(fetched.path)), 'run')}."
+    yield from format_series(fetched.path)
     for copy in copies:
         yield f"{copy} is a node's {trace_model_folder(copy).describe()}."
 
