@@ -48,7 +48,7 @@ class SeriesRun:
         """Return the run with a label for charts and tables, such as "2: algorithm.lr=0.01"."""
         label = f"{self.result.label}: {self.change.label}"
         if self.result.summary is None:
-            label += " (unfinished)"
+            label += ", unfinished"
         return replace(self.result, label=label)
 
     def read_score(self, metric: str) -> float | None:

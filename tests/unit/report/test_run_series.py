@@ -61,12 +61,12 @@ def test_list_and_report_have_the_same_labels(hierfl) -> None:
         "1: algorithm.lr=0.001",
         "2: algorithm.lr=0.01",
         "3: net.py changed",
-        "4: same settings and code (unfinished)",
+        "4: same settings and code, unfinished",
     ]
     shutil.copytree(OUT, "other")
     assert hierfl("report", "out", "other").code == 0
     assert read_legend(Path("report.html"))[3:5] == [
-        "out/4: same settings and code (unfinished)",
+        "out/4: same settings and code, unfinished",
         "other/1: algorithm.lr=0.001",
     ]
 
