@@ -21,6 +21,7 @@ from hierfl.deploy.doctor.finding import (
     make_ok,
     make_warning,
 )
+from hierfl.deploy.doctor.machine import check_machine_risks, locate_state_folder
 from hierfl.deploy.doctor.versions import (
     check_extras,
     check_versions,
@@ -63,7 +64,9 @@ def run_checks(config: Config, node: str | None) -> Iterator[DoctorFinding]:
     yield from check_versions()
     nodes = _list_local_nodes(config) if node is None else list_process_nodes(config, node)
     role_by_node = config.tree.roles
-    yield from check_extras(config, {role_by_node[name] for name in nodes})
+    roles = {role_by_node[name] for name in nodes}
+    yield from check_extras(config, roles)
+    yield from check_machine_risks(locate_state_folder(config, roles))
     yield flower.check_flower_version()
     yield flower.check_flower_behaviour(is_needed=config.app is not None)
     model = ""

@@ -17,6 +17,7 @@ from hierfl.deploy.doctor.finding import (
     make_ok,
     make_warning,
 )
+from hierfl.deploy.doctor.machine import locate_state_folder
 from hierfl.errors import HierflError, format_pip_command
 from hierfl.learning.data.samples import count_sample_bytes
 from hierfl.learning.models.flat_model import FlatModel
@@ -92,7 +93,7 @@ def check_workload(config: Config, nodes: Sequence[str]) -> Generator[DoctorFind
                 flat_model, config.start_from
             )
     name = nodes[0] if len(nodes) == 1 else f"{len(nodes)} nodes"
-    folder = Path("runs") if "cloud" in roles else Path(".hierfl") / config.name
+    folder = locate_state_folder(config, roles)
     plan = make_plan(config, flat_model.layout, flat_model.buffer_layout.d)
     checkpoints = sum(
         plan.sizes.whole_model + measure_state_bytes(plan, role_by_node[node]) for node in nodes

@@ -123,6 +123,8 @@ def _check_host(desired: DesiredHostState, current: HostFacts, report: LineRepor
             "this kernel limits no memory, so `memory` has no effect: on a Raspberry Pi, add "
             "cgroup_enable=memory to the line in /boot/firmware/cmdline.txt, and restart it"
         )
+    for risk in current.risks if desired.units else ():
+        report(f"warning: {risk.problem} {risk.remedy}")
     if current.hierfl_version not in ("", __version__):
         report(
             f"{desired.host.python} has hierfl {current.hierfl_version}; "

@@ -10,6 +10,7 @@ from hierfl.deploy.ssh.desired_state import (
     FOLDER_HASH,
     DesiredHostState,
 )
+from hierfl.deploy.ssh.host_risks import build_risk_script, read_host_risks
 from hierfl.deploy.ssh.scripts import build_script_call, group_lines
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.units import (
@@ -22,6 +23,7 @@ class HostFacts:
     """The current state of a host, which the constructor reads with one ssh command.
 
     Attributes:
+        risks: the host's settings that can slow a run down, or lose its results.
         has_user: whether the nodes' user exists.
         lacks_firmware_group: whether the host is a Raspberry Pi whose sensors the user cannot read.
         limits_memory: whether systemd can limit the memory of units.
@@ -44,7 +46,10 @@ class HostFacts:
     """
 
     def __init__(self, remote: RemoteShell, desired: DesiredHostState) -> None:
-        lines_by_kind = group_lines(remote.run_as_root(_build_inspection_script(desired)))
+        state = desired.host.paths.state
+        output = remote.run_as_root(build_risk_script(state) + _build_inspection_script(desired))
+        self.risks = read_host_risks(output, state, "Set `paths.state` to a folder on a disk.")
+        lines_by_kind = group_lines(output)
         self.has_user = "user" in lines_by_kind
         self.lacks_firmware_group = "lacks_firmware_group" in lines_by_kind
         self.limits_memory = "limits_memory" in lines_by_kind

@@ -93,8 +93,9 @@ def doctor(
     """Check whether nodes can run on this machine, and say what to change if not.
 
     It prints one line for each check: versions, data, disk, memory, host
-    names, ports, certificates, the parent and the clock. It contacts the parent,
-    but does not join the run. The exit code is 1 if a check fails.
+    names, ports, certificates, the parent and the clock. It warns of Wi-Fi's
+    power saving, and of a state folder that a reboot empties. It contacts the
+    parent, but does not join the run. The exit code is 1 if a check fails.
 
     Example: hierfl doctor topology.yaml --name east-0
     """

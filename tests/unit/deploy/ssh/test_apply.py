@@ -31,7 +31,8 @@ def told(host: InventoryHost, config: Config = CONFIG) -> list[str]:
     """Deploy to a host whose packages are ready; return what was said."""
     said: list[str] = []
     apply_desired_state(RemoteShell(host, None), DesiredHostState(config, host), said.append)
-    return [line for line in said if "limits no memory" not in line]
+    # These lines depend on the machine that runs the tests.
+    return [line for line in said if not re.search("limits no memory|outlast|power saving", line)]
 
 
 def test_a_folder_may_be_a_link_to_another_disk(host: InventoryHost, tmp_path: Path) -> None:
@@ -129,7 +130,7 @@ def test_a_node_that_was_stopped_is_started(
 def test_many_files_are_compared_by_one_process(host: InventoryHost, tmp_path: Path) -> None:
     told(host)
     calls = (tmp_path / "bin" / "stat.log").read_text().splitlines()
-    (call,) = [line for line in calls if "/dev/vcio" not in line]
+    (call,) = [line for line in calls if "/dev/vcio" not in line and "%T" not in line]
     assert call.count(host.paths.config) > 3
 
 
