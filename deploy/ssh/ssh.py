@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import os
 import re
 import shlex
@@ -13,22 +14,29 @@ from contextlib import nullcontext
 from pathlib import Path
 
 from hierfl.deploy.ssh.inventory import RECONNECT_TIMEOUT_S, InventoryHost
+from hierfl.deploy.ssh.scripts import build_script_call
 from hierfl.errors import RunFailed
 from hierfl.limits import MAX_OUTPUT_BYTES
 from hierfl.process.commands import OutputSink, communicate_bounded, stream_output
 from hierfl.process.manager import LOG_TAIL_LINES, describe_exit_code
 from hierfl.units import format_duration
 
-SSH_OPTIONS = (
-    "-o",
+_SSH_SETTINGS = (
     "BatchMode=yes",
-    "-o",
     "ConnectTimeout=10",
-    "-o",
     "ServerAliveInterval=15",
-    "-o",
     "ServerAliveCountMax=4",
+    # As scp does, these turn off what the user's configuration has for interactive logins.
+    "RemoteCommand=none",
+    "RequestTTY=no",
+    "ClearAllForwardings=yes",
+    "PermitLocalCommand=no",
 )
+SSH_OPTIONS = tuple(word for setting in _SSH_SETTINGS for word in ("-o", setting))
+
+_LOGIN_COMMAND = """printf '\\000'; read -r line && eval "$(printf %s "$line" | base64 -d)\""""
+"""Prints a zero byte, which marks the end of the login, and runs the first line of the input."""
+
 SSH_FAILURE_EXIT_CODE = 255
 """The exit code of ssh if ssh itself fails, not the command."""
 
@@ -185,6 +193,8 @@ class RemoteShell:
         self._arguments = [*options, "--", host.destination]
         self._process: subprocess.Popen[bytes] | None = None
         self._is_closed = threading.Event()
+        self._refusal: SudoRefused | None = None
+        self._refused_password = ""
 
     @property
     def closed(self) -> bool:
@@ -224,26 +234,20 @@ class RemoteShell:
             SudoRefused: if sudo wants another password; the script has not begun then.
             RunFailed: if the script fails.
         """
-        # The script may be too long for an argument, so it is sent on standard input before `data`.
-        # sudo drops SSH_CONNECTION from the environment, and its umask may hide files from nodes.
-        script = f"set -e\numask 022\nSSH_CONNECTION=$1\n{script}\n"
-        body = script.encode(errors="surrogateescape")
-        # A zero byte among the errors marks the end of what sudo says, in whatever language.
-        as_root = f'printf "\\000" >&2; eval "$(head -c {len(body)})"'
-        quoted = shlex.quote(as_root) + ' sh "$SSH_CONNECTION"'
-        # The first line of the input is the password, which sudo reads only if it wants one.
-        with_password = f"exec sudo -S -p '' sh -c {quoted}"
-        without_password = 'echo "$told" >&2; exit $code'
-        become = (
-            f'if [ "$(id -u)" = 0 ]; then read -r _; exec sh -c {quoted}; fi; '
-            "told=$(sudo -n true 2>&1); code=$?; "
-            f"if [ $code = 0 ]; then read -r _; exec sudo -n sh -c {quoted}; fi; "
-            + (with_password if self.password else without_password)
+        if self._refusal is not None and self._refused_password == self.password:
+            raise self._refusal  # a few failures can lock the account
+        # The scripts are sent before `data`: they are too long and too secret for arguments.
+        # The umask of sudo may hide files from nodes.
+        start = b"".join(
+            [
+                _encode_script(build_script_call("become_root.sh", self.password)),
+                f"{self.password}\n\n".encode() if self.password else b"\n",
+                _encode_script(f"set -e\numask 022\nSSH_CONNECTION=$1\n{script}\n"),
+            ]
         )
         while True:
             begin = time.monotonic()
-            pieces = _iter_input(f"{self.password}\n".encode() + body, data)
-            has_begun, code, stdout, stderr = self._run_command(become, pieces, sink)
+            has_begun, code, stdout, stderr = self._run_command(_iter_input(start, data), sink)
             before_script, is_root, script_errors = stderr.partition(b"\0")
             stderr = script_errors if is_root else before_script
             output = (stderr.strip() or stdout.strip()).decode(errors="replace").splitlines()
@@ -251,8 +255,7 @@ class RemoteShell:
             if code != SSH_FAILURE_EXIT_CODE and not self.closed:
                 self.retries.note_answer()
                 if code and has_begun and not is_root:
-                    # sudo refuses with the code 1; a shell that does not find it has another.
-                    raise (SudoRefused if code == 1 else RunFailed)(f"{text}\n{SUDO_HINT}")
+                    raise self._note_refusal(code, f"{text}\n{SUDO_HINT}")
                 if code:
                     raise make_script_error(text)
                 return stdout.decode(errors="replace")
@@ -267,16 +270,24 @@ class RemoteShell:
             if on_retry is not None:
                 on_retry(error)
 
-    def _run_command(
-        self, command: str, data: Iterable[bytes], sink: OutputSink | None
-    ) -> tuple[bool, int, bytes, bytes]:
-        """Log in and run a command; return whether it began, its exit code, output and errors.
+    def _note_refusal(self, code: int, message: str) -> RunFailed:
+        """Return the error for a script that has not become root; remember a refused password."""
+        if code != 1:  # sudo refuses with the code 1; a shell that does not find it has another
+            return RunFailed(message)
+        refusal = SudoRefused(message)
+        if self.password:
+            self._refusal = refusal
+            self._refused_password = self.password
+        return refusal
 
-        The command first prints a zero byte, which marks the end of the login. Anything that the
-        user's shell prints before this byte is dropped.
+    def _run_command(
+        self, data: Iterable[bytes], sink: OutputSink | None
+    ) -> tuple[bool, int, bytes, bytes]:
+        """Run `_LOGIN_COMMAND`; return whether it began, its exit code, output and errors.
+
+        Anything that the user's shell prints during the login is dropped.
         """
-        with_mark = f"printf '\\000'; {command}"
-        arguments = ["ssh", *SSH_OPTIONS, *self._arguments, f"sh -c {shlex.quote(with_mark)}"]
+        arguments = ["ssh", *SSH_OPTIONS, *self._arguments, f"sh -c {shlex.quote(_LOGIN_COMMAND)}"]
         with LOGIN_SEMAPHORE if LOGIN_WAS_DROPPED.is_set() else nullcontext():
             process = self._start_ssh(arguments)
             assert process.stdout is not None
@@ -306,6 +317,10 @@ class RemoteShell:
         if self.closed:  # `close` may have run before `_process` was set
             self._process.terminate()
         return self._process
+
+
+def _encode_script(script: str) -> bytes:
+    return base64.b64encode(script.encode(errors="surrogateescape")) + b"\n"
 
 
 def _iter_input(start: bytes, data: bytes | Path) -> Iterator[bytes]:

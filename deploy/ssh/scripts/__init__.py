@@ -24,9 +24,12 @@ def read_script(name: str) -> str:
 
 
 def group_lines(output: str) -> defaultdict[str, list[str]]:
-    """Return the rest of each line of a script's output, by the line's first word."""
+    """Return the rest of each line of a script's output, by the line's first word.
+
+    Only a line feed ends a line, as for sed. Any other line break is text, as in a node's log.
+    """
     lines = defaultdict[str, list[str]](list)
-    for line in output.splitlines():
+    for line in filter(None, output.split("\n")):
         kind, _, rest = line.partition(" ")
         lines[kind].append(rest)
     return lines

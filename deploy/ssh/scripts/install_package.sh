@@ -50,6 +50,6 @@ flock 9
 # The stamp goes first and comes last, so that a partial installation never looks complete.
 rm -rf "$venv/installed" "$package"
 mv "$incoming/package" "$package"
-# With -p, tee reads on after a lost connection, so that pip does not die within a package.
-install_all 2>&1 | tee -p /dev/null
+# The second cat reads on after a lost connection, so that pip does not die within a package.
+install_all 2>&1 | { cat || cat >/dev/null; }
 [ -s "$venv/installed" ]
