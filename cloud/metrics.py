@@ -178,6 +178,7 @@ class Summary:
         batch_advice: if the devices have waited for slow ones: the `awaited` devices, their
             `time_ratio` to the faster ones, the advised `batch_size`, the `saved_share` of the
             time that is expected, and `speeds` for a simulated run that needs them.
+        device_shares: with a quorum below 1, the fields of each device's `DeviceShare`, by name.
     """
 
     algorithm: str
@@ -226,6 +227,7 @@ class Summary:
     warnings: Sequence[str] | None = None
     algorithm_advice: str | None = None
     batch_advice: Mapping[str, Any] | None = None
+    device_shares: Mapping[str, Mapping[str, float | None]] | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the summary as plain data, with the metrics as in `RoundMetrics.to_json`."""

@@ -50,6 +50,7 @@ class ModelChecks:
     def check_round(self, rounds: RoundRunner) -> None:
         """Show the news in the replies to a round's base, and about the averaged buffers."""
         lines = merge_model_warnings(rounds.coordinator.acks.values())
+        lines += rounds.coordinator.describe_weight_limit("the cloud")
         places = self._integer_buffers.items()
         if rounded := [name for name, at in places if _is_rounded(rounds.state.buffers[at])]:
             self._integer_buffers = {name: at for name, at in places if name not in rounded}

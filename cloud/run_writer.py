@@ -41,6 +41,7 @@ from hierfl.rounds.state import ParentState, RoundResult
 from hierfl.runs.baseline_file import BaselineRecord
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage, is_same_group
 from hierfl.runs.descent import make_descent_entry
+from hierfl.runs.device_shares import compute_device_shares, describe_unheard_data
 from hierfl.runs.interface_counters import read_interface_counters
 from hierfl.runs.metric_keys import get_column_name, get_line_columns, get_line_metrics
 from hierfl.runs.missing_metric import explain_missing_metric
@@ -342,6 +343,7 @@ class RunWriter:
             evaluated_on=coverage.to_counts() if coverage else None,
             split=coverage.split if coverage else None,
         )
+        summary = self._add_device_shares(summary, state)
         summary = self._add_advice(summary, wall, evaluation_wait_s)
         if worse is not None:
             log.warning("%s", describe_worse_model(worse))
@@ -366,6 +368,16 @@ class RunWriter:
         if selection.best_coverage and not is_same_group(selection.best_coverage, last_coverage):
             best[COVERAGE_KEY] = selection.best_coverage.to_counts()
         return best
+
+    def _add_device_shares(self, summary: Summary, state: ParentState) -> Summary:
+        """Return the summary with the devices' shares, and warn if much data had little say."""
+        shares = compute_device_shares(
+            self._config, state.turnout, state.device_samples, state.missed_rounds
+        )
+        if warning := describe_unheard_data(self._config, shares):
+            self._warnings.add(warning, is_shown=True)  # the closing passage follows
+        by_device = {name: asdict(share) for name, share in shares.items()}
+        return replace(summary, device_shares=by_device or None)
 
     def _summarize_simulated_energy(self) -> Mapping[str, Any] | None:
         """Return the energy of a simulated run; None if no energy is simulated."""

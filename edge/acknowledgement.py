@@ -56,6 +56,7 @@ class AckMerger:
             devices=len(devices.acks),
             privacy=encode_history(devices.bound_privacy_histories()),
             warnings=merge_model_warnings(devices.acks.values()),
+            late_devices=devices.count_late_devices() if evaluate else 0,
         )
         ack = self._add_open_evaluations(ack, devices, references)
         if not evaluate or self._masked_sums is None:

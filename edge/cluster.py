@@ -26,12 +26,14 @@ import numpy as np
 
 from hierfl.algorithms.base import State, Step
 from hierfl.algorithms.opening import get_round_opening
+from hierfl.algorithms.outvoted_classes import is_decided_by_majority
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.checkpoint.sync_rule import can_sync_in_background
 from hierfl.config import CLOUD, Config
 from hierfl.edge.acknowledgement import AckMerger
 from hierfl.edge.cluster_model import ClusterModel
+from hierfl.edge.device_shares import DeviceShares
 from hierfl.edge.hooked_voting import HookedVotingRound
 from hierfl.edge.journal import DecisionJournal
 from hierfl.edge.masked_sums import MaskedSumCollector
@@ -84,7 +86,8 @@ class EdgeCluster(InnerNodeFollower):
         combine = partial(get_round_opening(self.plan.algorithm).combine, at=self.start)
         self._opening = devices.combine_openings(combine)
         self._account.begin_round(devices, self._participants.sampled)
-        return self._acks.merge_acks(devices, self._opening, self._references, evaluate)
+        ack = self._acks.merge_acks(devices, self._opening, self._references, evaluate)
+        return self._add_device_shares(ack, devices)
 
     def _train_round(self, parent_opening: bytes) -> Report:
         examples = get_claimed_examples(self._coordinator)
@@ -105,6 +108,7 @@ class EdgeCluster(InnerNodeFollower):
             traffic=TierTraffic(self._account.count_traffic()).to_list(),
             absent=encode_absent_nodes(self._placed.list_own_and_guests(), absent),
             unfinished=self._placed.list_unfinished_devices(),
+            turnout=self._encode_turnout(voting),
         )
 
     # -- the edge's parts ------------------------------------------------------------------------
@@ -156,6 +160,9 @@ class EdgeCluster(InnerNodeFollower):
         self._sample_weights = SampleWeights(
             config.weights == "equal", config.data.max_examples, grid.names
         )
+        self._shares = DeviceShares(config)
+        # A majority ignores the devices' weights, so they matter only between edges.
+        self._uses_weights = len(config.tree.clusters) > 1 or not is_decided_by_majority(config)
         self._paces = RoundPaces(grid.roster.membership.policy, has_devices=True)
         self._opening = b""  # the edge's contribution to this round's opening
 
@@ -235,6 +242,16 @@ class EdgeCluster(InnerNodeFollower):
         devices.distribute_base(config.quorum.step_timeout, self._paces, self._has_final_base)
         return devices
 
+    def _add_device_shares(self, ack: BaseAck, devices: RoundCoordinator) -> BaseAck:
+        """Return the reply to a base with the devices' shares of the data, and any warning."""
+        self._shares.add_samples(get_claimed_examples(devices))
+        limits = devices.describe_weight_limit(self.start.node) if self._uses_weights else []
+        return replace(
+            ack,
+            device_samples=self._shares.encode_samples(self._has_final_base),
+            warnings=[*ack.warnings, *limits],
+        )
+
     # -- the steps -------------------------------------------------------------------------------
 
     def _begin_voting(self, parent_opening: bytes) -> VotingRound:
@@ -304,6 +321,17 @@ class EdgeCluster(InnerNodeFollower):
             selector.record_round(self.start.round, examples, voting.compute_device_losses())
         self._recovery.keep_round(voting.journal, parent_opening)
         self._account.record_finished_round(self.run_id, voting)
+        self._shares.add_samples(get_claimed_examples(self._coordinator))  # with the late devices
+
+    def _encode_turnout(self, voting: VotingRound) -> str:
+        """Return `Report.turnout` of a finished round."""
+        resting = [
+            child.name
+            for child in map(self._grid.roster.of, sorted(self._coordinator.resting))
+            if child.member.in_round and child.member.is_connected
+        ]
+        steps = len(voting.journal.decisions)
+        return self._shares.encode_turnout(voting.counted_ballots, steps, resting)
 
     # -- the parent's model, see `RoundFollower` -------------------------------------------------
 

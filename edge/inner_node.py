@@ -19,7 +19,7 @@ from hierfl.edge.overlap import OverlappedCluster
 from hierfl.edge.region import RegionNode
 from hierfl.errors import TooFewMembers
 from hierfl.link.base_grid import BaseGrid
-from hierfl.link.frames import REVISION_ACCEPTS_ABSENT_NODES
+from hierfl.link.frames import REVISION_ACCEPTS_ABSENT_NODES, REVISION_REPORTS_SHARES
 from hierfl.protocol.messages import (
     AbsenceReply,
     AdaptRequest,
@@ -78,6 +78,8 @@ def make_inner_node_app(node: AnyInnerNode) -> ClientApp:
             return make_reply(message, AbsenceReply(error.message))
         if isinstance(reply, Report) and node.parent_revision < REVISION_ACCEPTS_ABSENT_NODES:
             reply = replace(reply, absent="")
+        if isinstance(reply, Report) and node.parent_revision < REVISION_REPORTS_SHARES:
+            reply = replace(reply, turnout="")
         return make_reply(message, reply)
 
     @app.train("adapt")

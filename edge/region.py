@@ -39,6 +39,7 @@ from hierfl.protocol.placement import DevicePlacement
 from hierfl.protocol.privacy_history import encode_history
 from hierfl.protocol.quantities import encode_quantities
 from hierfl.protocol.sample_weights import SampleWeights
+from hierfl.protocol.turnout import TurnoutTotals, encode_samples, encode_turnouts
 from hierfl.protocol.vectors import (
     FLOAT32_LE,
     hash_model,
@@ -130,6 +131,7 @@ class RegionNode(InnerNodeFollower):
         self._base_before_final: np.ndarray | None = None
         self._names_below = config.tree.names_below(name)
         self._round_totals = RegionRoundTotals()
+        self._round_turnout = TurnoutTotals()  # like `_round_totals`
         self._requests: list[Message] = []  # the messages that start the children's round
 
     def load_trained_model(self) -> TrainedWeights | None:
@@ -193,6 +195,7 @@ class RegionNode(InnerNodeFollower):
         self._child_rounds = rounds
         self._base = model
         self._round_totals = RegionRoundTotals()
+        self._round_turnout = TurnoutTotals()
         state.round = first
         state.buffers = buffers
         self._enter_round(start)
@@ -291,6 +294,7 @@ class RegionNode(InnerNodeFollower):
             "lr": encode_learning_rate(start.lr),
             "layout": self._child_rounds.plan.algorithm.layout.to_json(),
             **asdict(self._round_totals),
+            "turnout": self._round_turnout.to_json(),
         }
         arrays = {**checkpoint.arrays, "parent": self._base, "unreported": self._report_residual}
         if self._base_before_final is not None:
@@ -311,6 +315,7 @@ class RegionNode(InnerNodeFollower):
         sums = RegionRoundTotals(
             **{name: require_value(region_values, name, type(defaults[name])) for name in defaults}
         )
+        turnout = TurnoutTotals.from_json(region_values.get("turnout"))
         lr = decode_learning_rate(require_value(region_values, "lr", int))
         round_ = require_value(region_values, "round", int)
         rounds = self._make_round_runner(
@@ -328,6 +333,7 @@ class RegionNode(InnerNodeFollower):
         self._report_residual = unreported
         self._base_before_final = checkpoint.arrays.get("before_final")
         self._round_totals = sums
+        self._round_turnout = turnout
         return self._enter_round(replace(self.start, round=round_, lr=lr), restored=True)
 
     # -- a round of the parent -------------------------------------------------------------------
@@ -344,15 +350,19 @@ class RegionNode(InnerNodeFollower):
         lr = np.float32(0) if self._has_final_base else self.start.lr
         self._requests = rounds.open_round(lr, evaluate)
         traffic, faults = rounds.count_traffic_and_faults()
+        children = rounds.coordinator
+        limits = children.describe_weight_limit(self.start.node)
         ack = BaseAck(
             hash=hash_model(self._base),
-            examples=sum(rounds.coordinator.count_examples().values()),
+            examples=sum(children.count_examples().values()),
             traffic=traffic.to_list(),
             faults=faults.to_list(),
             evaluated=rounds.evaluated[0].to_bytes() if rounds.evaluated else b"",
-            devices=sum(map(rounds.sample_weights.count_devices, rounds.coordinator.acks)),
-            privacy=encode_history(rounds.coordinator.bound_privacy_histories()),
-            warnings=merge_model_warnings(rounds.coordinator.acks.values()),
+            devices=children.count_answered_devices(),
+            privacy=encode_history(children.bound_privacy_histories()),
+            warnings=[*merge_model_warnings(children.acks.values()), *limits],
+            late_devices=children.count_late_devices() if evaluate else 0,
+            device_samples=encode_samples(rounds.state.device_samples),
         )
         group = rounds.evaluation_group
         if group is None or not self._references:
@@ -372,6 +382,7 @@ class RegionNode(InnerNodeFollower):
                 WeightedMean().aggregate(rounds.state, rounds.collect_reports())
             )
             self._round_totals.add(result, self._names_below)
+            self._round_turnout.add_round(rounds.collect_turnouts())
             if rounds.state.round == end_round:
                 away = DevicePlacement(away=result.away).to_text() if result.away else ""
                 report = self._make_report(rounds, result.traffic)
@@ -410,5 +421,6 @@ class RegionNode(InnerNodeFollower):
             seconds=sums.seconds,
             steps=sums.steps,
             absent=sums.absent,
+            turnout=encode_turnouts(self._round_turnout.merge_rounds()),
             traffic=traffic.to_list(),
         )

@@ -19,7 +19,7 @@ M = TypeVar("M", bound=ProtobufMessage)
 PROTOCOL_VERSION = 7
 """The version of the protocol. Peers with different versions do not connect."""
 
-PROTOCOL_REVISION = 10
+PROTOCOL_REVISION = 11
 """The number of the last addition to the protocol; peers may have different ones.
 
 1: a parent sends new nodes a configuration in the format that they read.
@@ -38,6 +38,8 @@ PROTOCOL_REVISION = 10
 10: the messages of a Flower app have their position in the run, and replies the versions of the
    nodes' states; a repeated reply repeats the usage of the nodes below, which counts once.
    Nodes vote on their weights, say when they leave a vote, and mask the zeros of vectors.
+11: edges and regions report their devices' shares of the ballots and of the data, and how many
+   devices are late for an evaluation.
 """
 
 REVISION_FIRST_BY_HASH = 2
@@ -56,6 +58,7 @@ REVISION_ACCEPTS_WARNINGS = 9
 REVISION_KEEPS_APP_STATE = 10
 REVISION_SKIPS_REPEATED_USAGE = 10
 REVISION_WEIGHS_VOTES = 10
+REVISION_REPORTS_SHARES = 11
 
 MODEL_HOLDER_FIELDS = ("repeated_model_at", "other_model_at")
 """The fields of `Hello` that name a node with a model of an earlier run."""

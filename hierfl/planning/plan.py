@@ -33,7 +33,7 @@ from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.features import AlgorithmTrait, RunSetup, UserCodeTrait
 from hierfl.config.types import get_spec_name, get_spec_options
 from hierfl.errors import ConfigError
-from hierfl.link.frames import compute_frame_limit
+from hierfl.link.frames import MAX_FRAMING_BYTES, compute_frame_limit
 from hierfl.loader import import_object
 from hierfl.numerics.client_sampling import count_participants
 from hierfl.numerics.layout import Layout
@@ -46,6 +46,7 @@ from hierfl.planning.privacy import resolve_privacy_noise
 from hierfl.planning.simulation_notes import describe_simulation_gaps
 from hierfl.planning.traits import find_class_traits, find_instance_traits
 from hierfl.protocol.evaluation_sums import MAX_EVALUATION_BYTES as MAX_METRICS_BYTES
+from hierfl.protocol.turnout import MAX_ENTRY_BYTES
 from hierfl.tls.policy import refuse_plain_text_exposure
 from hierfl.units import join_names
 
@@ -195,6 +196,9 @@ def make_plan(config: Config, layout: Layout, buffers: int) -> RunPlan:
         needed = _compute_max_payload_bytes(algorithm, largest, config.algorithm.most_steps)
         max_payload_bytes = max(max_payload_bytes, needed)
         max_payload_bytes += MAX_PLACEMENT_BYTES_PER_DEVICE * max_devices
+    # Each device can have an entry in the turnout; the framing has room for small federations.
+    turnout_bytes = sum(len(name) + MAX_ENTRY_BYTES for name in config.tree.devices)
+    max_payload_bytes += max(0, turnout_bytes - MAX_FRAMING_BYTES // 4)
     limit = compute_frame_limit(max_payload_bytes)
     steps = range(1, config.algorithm.most_steps + 1) if config.algorithm.round_time else range(1)
     digest = compute_config_digest(config)

@@ -102,6 +102,9 @@ class BaseAck:
             repeat because devices have moved since.
         warnings: all that devices have found out so far about state that nodes do not share. Only
             nodes of revision 9 know this field.
+        late_devices: from edges and regions, the number of devices below that are still connected,
+            but have not answered in time. Only nodes of revision 11 know this field and the next.
+        device_samples: from edges and regions, `encode_samples` of the devices below.
     """
 
     hash: str
@@ -119,6 +122,8 @@ class BaseAck:
     common: list[bytes] = field(default_factory=list)
     has_lost_state: bool = False
     warnings: list[str] = field(default_factory=list)
+    late_devices: int = 0
+    device_samples: str = ""
 
 
 @dataclass(frozen=True)
@@ -205,6 +210,8 @@ class Report:
         quantities: `encode_quantities` of the numbers that the algorithm logs, as means over nodes.
         control: from a region, its control variate; see `hierfl.algorithms.region_drift`. Only
             nodes of revision 6 know this field.
+        turnout: with a quorum below 1, `encode_turnouts` of the devices below. Only nodes of
+            revision 11 know this field.
     """
 
     report: bytes
@@ -220,6 +227,7 @@ class Report:
     absent: str = ""
     quantities: str = ""
     control: bytes = b""
+    turnout: str = ""
 
 
 @dataclass(frozen=True)

@@ -29,6 +29,8 @@ each (96.9% accuracy without it): 50.1% without a limit and with 10 times the me
 times, 90.5% with 2 times. But a limit of 2 affects honest devices in most draws.
 """
 
+MIN_REPORTED_SHIFT = 0.1
+"""The result warns if the limit takes this share of a parent's weight from its largest children."""
 
 LIMITED_WEIGHT_PATTERN = re.compile(r"reports \d+ samples; only \d+ of them count")
 """Finds the warning of `SampleWeights.cap_examples` in a log."""
@@ -110,6 +112,34 @@ class SampleWeights:
                     else f", {MAX_MEDIAN_MULTIPLE} times the median (data.max_examples)",
                 )
         return counted
+
+    def describe_limit(self, claimed: Mapping[int, int], parent: str) -> list[str]:
+        """Return a warning if the default limit changes the children's weights much; else [].
+
+        That is so if the limited children together lose `MIN_REPORTED_SHIFT` of all weight, or half
+        of their own. The warning has no child's name, and their share only to one digit.
+
+        Args:
+            claimed: the samples that each child reports, by node id.
+            parent: the name of the children's parent.
+        """
+        if self.equal or self.max_examples:  # the user has chosen the weights
+            return []
+        counted = self.cap_examples(claimed)
+        limited = [node_id for node_id in claimed if counted[node_id] < claimed[node_id]]
+        if not limited:
+            return []
+        held = sum(claimed[node_id] for node_id in limited) / sum(claimed.values())
+        weight = sum(counted[node_id] for node_id in limited) / sum(counted.values())
+        if held - weight < MIN_REPORTED_SHIFT and weight > held / 2:
+            return []
+        held, weight = (float(f"{share:.1g}") for share in (held, weight))
+        return [
+            f"the largest nodes of {parent} hold about {100 * held:g}% of its samples, but have "
+            f"{100 * weight:g}% of the weight, since a device counts with at most "
+            f"{MAX_MEDIAN_MULTIPLE} times the median number of samples. To count all samples, set "
+            "data.max_examples to unlimited."
+        ]
 
     def _compute_median(self, held: Mapping[int, int]) -> int:
         """Return the lower median of the samples of one device."""

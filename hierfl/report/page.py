@@ -13,6 +13,7 @@ from hierfl.report.adaptation import render_adaptation_section, render_false_ala
 from hierfl.report.baselines import BASELINE_CSS, render_baselines_section
 from hierfl.report.chart import CHART_CSS, COLOUR_COUNT, DASH_STYLE_COUNT
 from hierfl.report.costs import render_costs_section, summarize_node_costs
+from hierfl.report.device_shares import render_shares_section
 from hierfl.report.headline import describe_result
 from hierfl.report.round_times import RoundTimes, choose_rounds, group_rounds
 from hierfl.report.run_charts import (
@@ -143,6 +144,7 @@ def _render_runs(runs: Sequence[RunResult], below_main_chart: str = "") -> str:
         "Learning": render_metric_charts,
         "Bytes sent": render_traffic_table,
         "Time and participation": render_pace_charts,
+        "Whose data the model has learnt from": render_shares_section,
         "Timeline of a round": partial(_render_timelines, rounds=rounds),
         "CPU and memory": partial(render_costs_section, explained=explained),
         "Faults": render_faults_table,

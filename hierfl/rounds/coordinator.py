@@ -54,6 +54,7 @@ from hierfl.protocol.placement import DevicePlacement
 from hierfl.protocol.privacy_history import PrivacyHistory, bound_histories, decode_history
 from hierfl.protocol.quantities import decode_quantities
 from hierfl.protocol.sample_weights import SampleWeights
+from hierfl.protocol.turnout import decode_samples, decode_turnouts
 from hierfl.protocol.vectors import is_still_finite, vector_from_bytes
 from hierfl.rounds.evaluation_history import GroupEvaluation
 from hierfl.rounds.follower import describe_lost_state
@@ -342,6 +343,7 @@ class RoundCoordinator:
         DevicePlacement.from_text(report.away)
         check_absent_nodes(report.absent)
         decode_quantities(report.quantities)
+        decode_turnouts(report.turnout)
         if not is_still_finite(
             vector_from_bytes(report.buffers, self._buffers.size), self._buffers
         ):
@@ -364,6 +366,7 @@ class RoundCoordinator:
         TierTraffic.from_list(ack.traffic)
         FaultCounts.from_list(ack.faults)
         decode_history(ack.privacy)
+        decode_samples(ack.device_samples)
         if ack.evaluated:
             GroupEvaluation.from_ack(ack)
         if ack.hash != self.hash:
@@ -518,6 +521,25 @@ class RoundCoordinator:
         return self.sample_weights.cap_examples(
             {node_id: ack.examples for node_id, ack in self.acks.items()}
         )
+
+    def describe_weight_limit(self, parent: str) -> list[str]:
+        """Return the warning of `SampleWeights.describe_limit` for the children with the base."""
+        claimed = {node_id: ack.examples for node_id, ack in self.acks.items()}
+        return self.sample_weights.describe_limit(claimed, parent)
+
+    def count_answered_devices(self) -> int:
+        """Return the number of devices below that have answered the base."""
+        return sum(map(self.sample_weights.count_devices, self.acks))
+
+    def count_late_devices(self) -> int:
+        """Return the number of devices below that have not answered the base, but still may."""
+        late = 0
+        for child in self.grid.roster:
+            if (ack := child.place.ack) is not None:
+                late += min(ack.late_devices, self.sample_weights.devices.get(child.node_id, 0))
+            elif child.member.is_connected and not child.place.is_out:
+                late += self.sample_weights.count_devices(child.node_id)
+        return late
 
     # -- what children send ----------------------------------------------------------------------
 

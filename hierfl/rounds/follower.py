@@ -28,6 +28,7 @@ from hierfl.link.frames import (
     PROTOCOL_REVISION,
     REVISION_ACCEPTS_PRIVACY,
     REVISION_ACCEPTS_WARNINGS,
+    REVISION_REPORTS_SHARES,
 )
 from hierfl.numerics.layout import Layout
 from hierfl.protocol.messages import (
@@ -226,13 +227,21 @@ class RoundFollower(ABC):
         else:
             return OutOfSync(*self.position)
         reply = self._acknowledge_base(base.evaluate)
-        if isinstance(reply, BaseAck) and has_lost_state:
+        if not isinstance(reply, BaseAck):
+            return reply
+        if has_lost_state:
             reply = replace(reply, has_lost_state=True)
-        if isinstance(reply, BaseAck) and self.parent_revision < REVISION_ACCEPTS_WARNINGS:
-            reply = replace(reply, warnings=[])
-        if isinstance(reply, BaseAck) and self.parent_revision < REVISION_ACCEPTS_PRIVACY:
-            return replace(reply, privacy=[])
-        return reply
+        return self._drop_unknown_fields(reply)
+
+    def _drop_unknown_fields(self, ack: BaseAck) -> BaseAck:
+        """Return a reply without the fields that a parent of an earlier release would refuse."""
+        if self.parent_revision < REVISION_REPORTS_SHARES:
+            ack = replace(ack, late_devices=0, device_samples="")
+        if self.parent_revision < REVISION_ACCEPTS_WARNINGS:
+            ack = replace(ack, warnings=[])
+        if self.parent_revision < REVISION_ACCEPTS_PRIVACY:
+            ack = replace(ack, privacy=[])
+        return ack
 
     def _is_other_model(self, base: Base) -> bool:
         """Return whether a repeated base has a whole model that differs from the node's.

@@ -45,6 +45,7 @@ from hierfl.protocol.quantities import (
     decode_quantities,
 )
 from hierfl.protocol.sample_weights import SampleWeights
+from hierfl.protocol.turnout import DeviceTurnout, decode_samples, decode_turnouts
 from hierfl.protocol.vectors import hash_model_during
 from hierfl.rounds.aggregation import ChildResult, ModelUpdate, RoundReports
 from hierfl.rounds.coordinator import RoundCoordinator
@@ -130,8 +131,10 @@ class RoundRunner:
     _previous_opening: bytes = field(init=False, default=b"")
     _history: EvaluationHistory = field(init=False, default_factory=EvaluationHistory)
     _paces: RoundPaces = field(init=False)
+    _nodes_below: frozenset[str] = field(init=False)  # a child cannot add other names to the state
 
     def __post_init__(self) -> None:
+        self._nodes_below = frozenset(self.tree.names_below(self.node) if self.tree else ())
         self._paces = RoundPaces(
             self.grid.roster.membership.policy,
             has_devices=False,
@@ -246,6 +249,8 @@ class RoundRunner:
             away = self.placer.close_round(state, counted)
             away = {device: edge for device, edge in away.items() if device not in absent}
         state.missed_rounds.update(absent)
+        if turnouts := self.collect_turnouts():
+            state.turnout.add_round(turnouts)
         state.last_result = RoundResult(
             absent=absent,
             away=away,
@@ -265,6 +270,15 @@ class RoundRunner:
             },
         )
         return state.last_result
+
+    def collect_turnouts(self) -> list[tuple[str, DeviceTurnout]]:
+        """Return the name and the turnout of each device in the reports of the last round."""
+        return [
+            (name, turnout)
+            for report in self.coordinator.reports.values()
+            for name, turnout in decode_turnouts(report.turnout).items()
+            if name in self._nodes_below
+        ]
 
     def _collect_quantities(
         self, reports: Sequence[tuple[float, Report]], change: np.ndarray
@@ -501,6 +515,9 @@ class RoundRunner:
             name = self.grid.names[node_id]
             state.traffic_below[name] = TierTraffic.from_list(ack.traffic)
             state.faults_below[name] = FaultCounts.from_list(ack.faults)
+            for device, samples in decode_samples(ack.device_samples).items():
+                if device in self._nodes_below:
+                    state.device_samples[device] = samples
         self.evaluated = children.merge_child_evaluations(self.higher_is_better)
         self.evaluation_group = None
         if self.evaluated is not None and references:

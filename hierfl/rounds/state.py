@@ -15,6 +15,7 @@ from hierfl.errors import PayloadError
 from hierfl.link.traffic import NO_FAULTS, FaultCounts
 from hierfl.protocol.messages import Base
 from hierfl.protocol.placement import DevicePlacement
+from hierfl.protocol.turnout import TurnoutTotals, decode_samples, encode_samples
 from hierfl.protocol.vectors import vector_to_bytes
 from hierfl.telemetry.tier_traffic import TierTraffic
 
@@ -109,6 +110,8 @@ class ParentState:
         placement: where the devices are in the round, if they can move; see `DevicePlacer`.
         placement_serial: the last `DevicePlacement.serial` that was sent; 0 if devices cannot move.
         missed_rounds: by node below, the number of rounds from which it was absent.
+        turnout: with a quorum below 1, how often the ballots of each device below have counted.
+        device_samples: the estimated samples of the devices below, as their edges last told them.
         traffic_below: by child, the traffic below that child as it last reported; so the bytes of a
             child that is absent or dead stay in the totals.
         faults_below: by child, the faults that it last reported.
@@ -133,6 +136,8 @@ class ParentState:
     faults_below: dict[str, FaultCounts] = field(default_factory=dict)
     sends_model: bool = False
     strategy_state: bytes = b""
+    turnout: TurnoutTotals = field(default_factory=TurnoutTotals)
+    device_samples: dict[str, int] = field(default_factory=dict)
 
     @classmethod
     def from_initial_model(
@@ -194,6 +199,10 @@ class ParentState:
             values["sends_model"] = True
         if self.missed_rounds:
             values["missed_rounds"] = dict(self.missed_rounds)
+        if self.turnout.rounds:
+            values["turnout"] = self.turnout.to_json()
+        if self.device_samples:
+            values["device_samples"] = encode_samples(self.device_samples)
         for name, child_traffic in self.traffic_below.items():
             values[_TRAFFIC_BELOW + name] = [*child_traffic.to_list()]
         for name, child_faults in self.faults_below.items():
@@ -222,6 +231,8 @@ class ParentState:
         has_strategy = "strategy" in checkpoint.arrays
         return cls(
             strategy_state=checkpoint.get_bytes("strategy") if has_strategy else b"",
+            turnout=TurnoutTotals.from_json(checkpoint.values.get("turnout")),
+            device_samples=decode_samples(str(checkpoint.values.get("device_samples", ""))),
             placement=placement,
             placement_serial=placement.serial,
             base=checkpoint.get_array("base", np.float32, flat),

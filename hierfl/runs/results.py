@@ -15,6 +15,7 @@ from hierfl.errors import ConfigError, HierflError, IncompatibleReleaseError
 from hierfl.file_names import RunFiles
 from hierfl.quoting import quote_shell_path
 from hierfl.runs import strict_json
+from hierfl.runs.device_shares import DeviceShare, read_device_shares
 from hierfl.runs.metric_keys import METRICS_KEY, get_column_name, get_line_columns, get_line_metrics
 from hierfl.runs.node_table import NodeTable, read_node_table
 from hierfl.runs.pandas_import import import_pandas
@@ -192,6 +193,14 @@ class RunResult:
     def devices(self) -> int:
         """The number of devices in the topology."""
         return len(self.config.tree.devices)
+
+    @property
+    def device_shares(self) -> dict[str, DeviceShare]:
+        """Each device's `counted_share` of its ballots and its `data_share`, by name.
+
+        Only a finished run with a quorum below 1 has them.
+        """
+        return read_device_shares(self.summary)
 
     @property
     def bytes(self) -> Mapping[str, int]:

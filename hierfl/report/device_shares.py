@@ -1,0 +1,33 @@
+"""Renders a report's section on whose data a run with a quorum has learnt from."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from hierfl.file_names import RunFiles
+from hierfl.report.sections import render_filled_columns
+from hierfl.runs.results import RunResult
+
+MAX_DEVICE_ROWS = 50
+"""The maximum number of a run's devices in the table; those with the least say come first."""
+
+
+def render_shares_section(runs: Sequence[RunResult]) -> str:
+    """Render the HTML table of each device's data and counted ballots; "" if no run has any."""
+    rows = []
+    left_out = 0
+    for run in runs:
+        prefix = f"{run.label}: " if len(runs) > 1 else ""
+        shares = sorted(run.device_shares.items(), key=lambda entry: entry[1].counted_share or 0)
+        left_out += len(shares[MAX_DEVICE_ROWS:])
+        for name, share in shares[:MAX_DEVICE_ROWS]:
+            data = _format_share(share.data_share)
+            counted = _format_share(share.counted_share)
+            rows.append([prefix + name, data, counted, f"{share.ballots:,}"])
+    headers = ["device", "share of the data", "share of its ballots that counted", "ballots"]
+    more = f"<p>{left_out:,} more devices are in {RunFiles.SUMMARY}.</p>" if left_out else ""
+    return render_filled_columns(headers, rows) + more
+
+
+def _format_share(share: float | None) -> str:
+    return "" if share is None else f"{100 * share:.3g}%"

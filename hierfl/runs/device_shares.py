@@ -1,0 +1,136 @@
+"""Says whose data a model has learnt from: each device's counted ballots, and its share of data."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from hierfl.config import Config
+from hierfl.protocol.turnout import SHARE_DIGITS, DeviceTurnout, TurnoutTotals
+from hierfl.protocol.typed_json import validate_json_value
+from hierfl.units import join_names
+
+SHARES_KEY = "device_shares"
+
+MIN_UNHEARD_DATA = 0.1
+"""The share of the data below which no warning is given, however little say these data had."""
+
+MAX_LITTLE_SAY = 0.6
+"""A device whose ballots count more often, relative to the device that is heard most, has its say.
+
+Equal devices stay above this share, even if a busy machine makes each of them late at times.
+"""
+
+
+@dataclass(frozen=True)
+class DeviceShare:
+    """How much a device has contributed to a run with a quorum.
+
+    Attributes:
+        ballots: the number of the device's ballots that have counted.
+        counted_share: the share of the steps in which a ballot of the device has counted, from 0
+            to 1. Rounds for which the device was not sampled are left out; None: all were.
+        data_share: the device's share of all training samples, to two digits; None: unknown.
+    """
+
+    ballots: int
+    counted_share: float | None
+    data_share: float | None
+
+
+def compute_device_shares(
+    config: Config, turnout: TurnoutTotals, samples: Mapping[str, int], missed: Mapping[str, int]
+) -> dict[str, DeviceShare]:
+    """Return the shares of the devices that have been part of a run, in the topology's order.
+
+    Args:
+        config: the run's configuration.
+        turnout: the devices' turnout in the run.
+        samples: the devices' estimated numbers of samples, as far as they are known.
+        missed: the number of rounds from which each node was absent.
+    """
+    if not turnout.devices:
+        return {}
+    tree = config.tree
+    known = turnout.devices.keys() | samples.keys()
+    # An edge of an earlier release reports nothing, although its devices take part.
+    unreported = {name for name in tree.devices if missed.get(name, 0) < turnout.rounds} - known
+    total = 0 if unreported else sum(samples.values())
+    shares = {}
+    for name in tree.devices:
+        if name in unreported or (name in tree.later and name not in known):
+            continue
+        ballots, counted, rested = turnout.devices.get(name, DeviceTurnout())
+        asked = turnout.rounds - rested
+        counted_share = round(min(1.0, counted / asked), 3) if asked > 0 else None
+        data_share = None
+        if total and name in samples:
+            data_share = float(f"{samples[name] / total:.{SHARE_DIGITS}g}")
+        shares[name] = DeviceShare(ballots, counted_share, data_share)
+    return shares
+
+
+def read_device_shares(summary: Mapping[str, Any] | None) -> dict[str, DeviceShare]:
+    """Return the shares in a summary by device; {} if it has none, or they are damaged."""
+    with suppress(ValueError):
+        return validate_json_value(dict[str, DeviceShare], (summary or {}).get(SHARES_KEY))
+    return {}
+
+
+def find_unheard_devices(shares: Mapping[str, DeviceShare]) -> list[str]:
+    """Return the devices that hold a large part of the data and had little say; the least first.
+
+    A device's say is its `counted_share`, divided by the largest one. The devices with the least
+    say are returned if their share of the data is at least as large as the say of each. So a
+    quarter of the data must count in a quarter of the steps. If no share of the data is known, all
+    devices count as equally large.
+    """
+    counted = {
+        name: share.counted_share
+        for name, share in shares.items()
+        if share.counted_share is not None
+    }
+    most = max(counted.values(), default=0.0)
+    knows_data = any(share.data_share for share in shares.values())
+    ranked = sorted(counted, key=counted.__getitem__)
+    unheard: list[str] = []
+    data = 0.0
+    for count, name in enumerate(ranked, start=1):
+        if counted[name] >= MAX_LITTLE_SAY * most:
+            break
+        data += (shares[name].data_share or 0.0) if knows_data else 1 / len(shares)
+        if data >= max(MIN_UNHEARD_DATA, counted[name] / most):
+            unheard = ranked[:count]
+    return unheard
+
+
+def describe_unheard_data(config: Config, shares: Mapping[str, DeviceShare]) -> str:
+    """Return the warning that a large part of the data had little say; "" if none is needed."""
+    names = find_unheard_devices(shares)
+    if not names:
+        return ""
+    counted = max(shares[name].counted_share or 0.0 for name in names)
+    data = sum(shares[name].data_share or 0.0 for name in names)
+    size = f", with {min(data, 1):.0%} of the data," if data else ""
+    ballots = f"only {counted:.0%} of its" if len(names) == 1 else f"at most {counted:.0%} of their"
+    return (
+        f"{join_names(names)}{size} had little say in the model: {ballots} ballots counted. "
+        f"{describe_waiting_remedy(config)}"
+    )
+
+
+def describe_waiting_remedy(config: Config) -> str:
+    """Return a sentence on the keys with which a run waits for the nodes that a quorum has left."""
+    quorum = config.quorum
+    changes = []
+    if quorum.devices < 1 and quorum.wait_for_slow_devices:
+        changes.append("raise quorum.step_timeout")
+    elif quorum.devices < 1:
+        changes.append("set quorum.wait_for_slow_devices to true")
+    if quorum.edges < 1 and quorum.wait_for_slow_edges:
+        changes.append("raise quorum.round_timeout")
+    elif quorum.edges < 1:
+        changes.append("set quorum.wait_for_slow_edges to true")
+    return f"To wait for slow nodes, {', and '.join(changes or ['raise quorum.step_timeout'])}."
