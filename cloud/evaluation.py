@@ -131,6 +131,7 @@ class ModelEvaluator:
         self._warned: set[str] = set()
         self._has_metrics = False  # with `privacy`, which can withhold a later evaluation
         self._was_finite = True
+        self._most_evaluators = 0  # devices in one evaluation
         self.waited_s = 0.0  # for which the cloud's evaluations have held up the run
 
     @property
@@ -222,7 +223,8 @@ class ModelEvaluator:
             if rounds.evaluation_group is not None:
                 coverage = self._compute_coverage(rounds.evaluation_group)
                 split = dict(sorted(rounds.evaluated[0].split.items()))
-                evaluation.coverage = replace(coverage, split=split or None)
+                coverage = replace(coverage, split=split or None)
+                evaluation.coverage = self._count_missing_devices(coverage, rounds)
         elif self._config.evaluate.is_required and not self._has_metrics:
             raise make_no_evaluation_data_error()
         elif self._config.privacy is not None and self._config.data.validation:
@@ -243,6 +245,27 @@ class ModelEvaluator:
         versus_best = next(iter(common.values()), None)
         group_hash = f"{group.group_id:016x}"
         return Coverage(group.devices, round(group.samples), group_hash, versus_best, versus_former)
+
+    def _count_missing_devices(self, coverage: Coverage, rounds: RoundRunner) -> Coverage:
+        """Return a coverage with the numbers of devices that it lacks.
+
+        A device that has answered without metrics, because it holds no samples out, is not lacking.
+        """
+        tree = self._config.tree
+        state = rounds.state
+        trained_rounds = state.round - 1
+        expected = sum(
+            name not in tree.later or state.missed_rounds[name] < trained_rounds
+            for name in tree.devices
+        )
+        children = rounds.coordinator
+        # An edge can answer without its metrics, as when too few devices are left for a secure sum.
+        self._most_evaluators = max(self._most_evaluators, coverage.devices)
+        missing = max(
+            expected - children.count_answered_devices(), self._most_evaluators - coverage.devices
+        )
+        late = min(missing, children.count_late_devices())
+        return replace(coverage, missing=missing or None, late=late or None)
 
     def _compute_common_metric(self, common: CommonSums) -> CommonMetric:
         if common.new is None or common.earlier is None:

@@ -9,6 +9,7 @@ from typing import Any
 
 from hierfl.errors import RunFailed
 from hierfl.quoting import escape_unprintable
+from hierfl.runs.coverage import describe_coverage_gap
 from hierfl.runs.metric_keys import (
     LINE_KEYS,
     METRICS_KEY,
@@ -104,6 +105,16 @@ class RoundMetrics:
     optimizer_votes: Mapping[str, float] | None = None
     plain_bytes: ByLink | None = None
 
+    @property
+    def coverage_gap(self) -> str:
+        """The words that follow `figures` if these lack devices; otherwise ""."""
+        return describe_coverage_gap(self.evaluated_on)
+
+    @property
+    def missing_devices(self) -> int:
+        """The number of the run's devices that `figures` lack."""
+        return int((self.evaluated_on or {}).get("missing", 0))
+
     def to_json(self) -> dict[str, Any]:
         """Return the round's entry of metrics.jsonl as a dict, without the fields that are None.
 
@@ -149,7 +160,8 @@ class Summary:
         messages_up: with a Flower app, the number of replies that its ServerApp got.
         messages_down: with a Flower app, the number of messages that its ServerApp sent.
         simulated: True if all times are computed from `speeds` and `links`; None if measured.
-        evaluated_on: the numbers of `devices` (0: the cloud) and `samples` that the metrics cover.
+        evaluated_on: the numbers of `devices` (0: the cloud) and `samples` that the metrics cover,
+            and of the devices that are `missing` or `late`, if any; see `Coverage`.
         split: the number of evaluated samples by the kind of group in which they were held out.
         missed_rounds: by node, the number of rounds from which it was absent; None if all nodes
             have taken part in all rounds. See `hierfl.runs.participation`.

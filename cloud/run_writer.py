@@ -39,9 +39,13 @@ from hierfl.protocol.vectors import hash_model
 from hierfl.rounds.runner import RoundRunner
 from hierfl.rounds.state import ParentState, RoundResult
 from hierfl.runs.baseline_file import BaselineRecord
-from hierfl.runs.coverage import COVERAGE_KEY, Coverage, is_same_group
+from hierfl.runs.coverage import COVERAGE_KEY, MAX_MISSED_EVALUATIONS, Coverage, is_same_group
 from hierfl.runs.descent import make_descent_entry
-from hierfl.runs.device_shares import compute_device_shares, describe_unheard_data
+from hierfl.runs.device_shares import (
+    compute_device_shares,
+    describe_unheard_data,
+    describe_waiting_remedy,
+)
 from hierfl.runs.interface_counters import read_interface_counters
 from hierfl.runs.metric_keys import get_column_name, get_line_columns, get_line_metrics
 from hierfl.runs.missing_metric import explain_missing_metric
@@ -265,6 +269,8 @@ class RunWriter:
             "model_sha256": sha256,
             **make_descent_entry(self._descent),
         }
+        if evaluation.coverage is not None and evaluation.coverage.missing:
+            run_details[COVERAGE_KEY] = evaluation.coverage.to_counts()
         if name == RunFiles.BEST_WEIGHTS and self._config.evaluate.prefer_best:
             run_details[PREFERRED_MODEL_KEY] = True
         write(file.with_suffix(".json"), build_model_json(self._config, self._facts, run_details))
@@ -301,11 +307,13 @@ class RunWriter:
         rounds = state.round - 1
         has_round_time = "edge_steps" in get_line_columns(last)
         steps = last["steps"] if has_round_time else config.steps_after(rounds)
-        final = ModelEvaluation(rounds, state.base, state.buffers, get_line_metrics(last))
+        coverage = Coverage.from_record(last)
+        final = ModelEvaluation(
+            rounds, state.base, state.buffers, get_line_metrics(last), coverage=coverage
+        )
         sha256 = self.save_model(RunFiles.WEIGHTS, final)
         self._model_checks.check_evaluated_model(rounds, is_final=True)
         sent = traffic.count_by_link("payload")
-        coverage = Coverage.from_record(last)
         best = self._summarize_best_evaluation(selection, coverage)
         tree = self._tree
         missed = drop_unused_names(tree, state.missed_rounds, rounds)
@@ -343,6 +351,7 @@ class RunWriter:
             evaluated_on=coverage.to_counts() if coverage else None,
             split=coverage.split if coverage else None,
         )
+        self._warn_of_late_evaluations(selection, coverage)
         summary = self._add_device_shares(summary, state)
         summary = self._add_advice(summary, wall, evaluation_wait_s)
         if worse is not None:
@@ -368,6 +377,23 @@ class RunWriter:
         if selection.best_coverage and not is_same_group(selection.best_coverage, last_coverage):
             best[COVERAGE_KEY] = selection.best_coverage.to_counts()
         return best
+
+    def _warn_of_late_evaluations(self, selection: ModelSelection, last: Coverage | None) -> None:
+        """Warn if late devices are lacking in the final metrics, or have prevented decisions."""
+        settings = self._config.evaluate
+        problems = []
+        if last is not None and last.late:
+            problems.append(f"the last model was evaluated{last.describe_gap()}")
+        # One evaluation that is lost on a busy machine changes little.
+        is_often = selection.late_evaluations > MAX_MISSED_EVALUATIONS
+        if is_often and (settings.decides or settings.keep_best):
+            problems.append(
+                f"{selection.late_evaluations:,} evaluations lacked late devices, and so could "
+                "neither stop the run nor choose its best model"
+            )
+        if problems:
+            warning = f"{'; '.join(problems)}. {describe_waiting_remedy(self._config)}"
+            self._warnings.add(warning, is_shown=True)  # the closing passage follows
 
     def _add_device_shares(self, summary: Summary, state: ParentState) -> Summary:
         """Return the summary with the devices' shares, and warn if much data had little say."""

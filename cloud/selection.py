@@ -42,9 +42,10 @@ def find_former_metrics_file(config: Config, out: Path) -> Path | None:
 class ModelSelection:
     """Decides from the evaluations when a run stops, and which model the nodes keep.
 
-    Two models are compared on the devices that have evaluated both. While a device of the best
-    model's evaluation is late, there is no comparison. When a device joins, the comparison starts
-    again from the present model, because the best one was never tested on that device.
+    An evaluation for which a connected device was late decides nothing, however often that occurs.
+    Once a device has left, two models are compared on the devices that have evaluated both. When a
+    device joins, the comparison starts again from the present model, because the best one was never
+    tested on that device.
 
     With `repeat`, the previous run's (former) model is kept if the new model is worse. Both are
     evaluated on this run's held-out data; the former model is this run's first base.
@@ -60,6 +61,7 @@ class ModelSelection:
             that run.
         best: the round of the best model so far, and its value of the metric; None: no evaluation.
         best_coverage: the devices and samples on which that value was measured; None: unknown.
+        late_evaluations: the number of evaluations that were ignored, because a device was late.
         stop_reason: the reason for stopping early; "" while the run should continue.
     """
 
@@ -72,6 +74,7 @@ class ModelSelection:
         self.former_metrics_file = former_metrics_file
         self.best: tuple[int, float] | None = None
         self.best_coverage: Coverage | None = None
+        self.late_evaluations = 0
         self.stop_reason = ""
         self._settings = settings
         self._warn = warn
@@ -82,6 +85,7 @@ class ModelSelection:
         self._best_noise = 0.0  # the standard deviation of the noise in the best value
         self._kept_noise = 0.0
         self._incomplete_evaluations = 0  # in a row, without some devices of `best_coverage`
+        self._partial_evaluations = 0  # in a row, without some of the run's devices
 
     def list_compared_rounds(self) -> list[int]:
         """Return the rounds whose models the next model is compared with; 0: the last run's."""
@@ -121,8 +125,12 @@ class ModelSelection:
         margin = NOISE_MARGIN_STDS * math.hypot(noise, self._best_noise)
         is_complete = self._covers_devices_of_best(coverage)
         self._incomplete_evaluations = 0 if is_complete else self._incomplete_evaluations + 1
+        is_partial = coverage is not None and bool(coverage.missing)
+        self._partial_evaluations = self._partial_evaluations + 1 if is_partial else 0
         is_best = False
-        if 0 < self._incomplete_evaluations <= MAX_MISSED_EVALUATIONS:
+        if coverage is not None and coverage.late:
+            self.late_evaluations += 1
+        elif 0 < self._incomplete_evaluations <= MAX_MISSED_EVALUATIONS:
             log.debug("round %d: the model is not compared, because a device is late", round_)
         elif _is_finite(value) and self._replaces_best(round_, value, coverage, margin):
             is_best = True
@@ -133,11 +141,12 @@ class ModelSelection:
             self._incomplete_evaluations = 0
         else:
             self._evaluations_since_best += 1
-        if is_best or not self._settings.keep_best:
+        # Without a best model, nodes keep the last one.
+        if is_best or self.best is None or not self._settings.keep_best:
             self._kept_value = value
             self._kept_noise = noise
             self._kept_coverage = coverage
-        if self.best is not None:
+        if self.best is not None and not (coverage and coverage.late):
             self._check_early_stopping(*self.best)
         return is_best
 
@@ -158,7 +167,9 @@ class ModelSelection:
         if coverage is None or is_same_group(coverage, self.best_coverage):
             return self._sign * value + margin > self._sign * self.best[1]
         common = coverage.versus_best
-        if common and not common.has_joined and _is_finite(common.earlier):
+        # The best model was never tested on a device that is back.
+        is_back = self.best_coverage is not None and coverage.devices > self.best_coverage.devices
+        if common and not is_back and not common.has_joined and _is_finite(common.earlier):
             new = common.new
             return _is_finite(new) and self._sign * new + margin > self._sign * common.earlier
         if self._settings.decides or self._settings.keep_best:
@@ -174,8 +185,11 @@ class ModelSelection:
         metric = self._settings.metric
         target = self._settings.stop_at
         patience = self._settings.patience
-        when = f"{best:.6g} after round {round_}"
-        if target is not None and self._sign * (best - target) >= 0:
+        gap = self.best_coverage.describe_gap() if self.best_coverage else ""
+        when = f"{best:.6g}{gap} after round {round_}"
+        # A value that lacks devices counts only once these have stayed away.
+        is_final = not gap or self._partial_evaluations > MAX_MISSED_EVALUATIONS
+        if target is not None and is_final and self._sign * (best - target) >= 0:
             self.stop_reason = f"{metric} has reached {target:g}: {when}"
         elif patience is not None and self._evaluations_since_best >= patience:
             self.stop_reason = f"{metric} has not improved for {patience} evaluations; best: {when}"
@@ -205,6 +219,9 @@ class ModelSelection:
                 return None
             former = common.earlier
             new = common.new
+        gaps = [coverage.describe_gap() for coverage in (kept, former_coverage) if coverage]
+        if gap := next(filter(None, gaps), ""):
+            self._warn(f"the new model was compared with the last one{gap}")
         margin = NOISE_MARGIN_STDS * math.hypot(self._kept_noise, former_noise)
         if _is_finite(new) and self._sign * new + margin >= self._sign * former:
             return None

@@ -113,7 +113,7 @@ def _build_status(state: RunState) -> dict[str, Any]:
         "round": state.round,
         "rounds": state.config.algorithm.rounds,
         "share": round(state.progress_fraction, 3),
-        "figures": figures_text(last.figures) if last else "",
+        "figures": figures_text(last.figures) + last.coverage_gap if last else "",
         "awaited": [*state.awaited, *replies],
         "edges": _list_node_states(state.nodes[CLOUD]),
         **({"missed_rounds": dict(missed), "absences": absences} if missed else {}),

@@ -81,6 +81,11 @@ def collect_exported_metrics(state: RunState) -> list[ExportedMetric]:
             "metric",
         ),
         ExportedMetric(
+            "hierfl_metric_missing_devices",
+            "Number of the run's devices that the last evaluation lacks.",
+            state.last_evaluated.missing_devices if state.last_evaluated else None,
+        ),
+        ExportedMetric(
             "hierfl_train_loss",
             "Mean training loss over the minibatches of the last finished round.",
             last.get("train_loss"),
@@ -136,8 +141,10 @@ def flatten_round_metrics(metrics: RoundMetrics) -> dict[str, float]:
     The first part of a name is a group. Characters that any of the three tools forbids become `_`,
     or their hex codes if two names would collide, such as `error <5` and `error >5`.
     """
+    has_evaluators = bool((metrics.evaluated_on or {}).get("devices"))
     values = {
         **{f"model/{name}": value for name, value in metrics.figures.items()},
+        "evaluation/missing_devices": metrics.missing_devices if has_evaluators else None,
         "training/loss": metrics.train_loss,
         "training/lr": metrics.lr,
         "training/seconds": metrics.wall_s,

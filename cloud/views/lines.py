@@ -61,7 +61,7 @@ class PlainTextView(View):
         left = self._state.remaining_s
         parts = (
             f"round {metrics.round:>{len(rounds)}}/{rounds}",
-            figures_text(metrics.figures),
+            figures_text(metrics.figures) + metrics.coverage_gap,
             worst_text(metrics.worst),
             f"{metrics.steps / metrics.wall_s:.1f} steps/s",
             f"{format_duration(left)} left" if left is not None else "",

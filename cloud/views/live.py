@@ -141,7 +141,7 @@ def _render_progress(state: RunState) -> RenderableType:
     last = state.last_evaluated or state.metrics
     if last is None:
         return row
-    metrics = format_metrics(last.figures, last.worst)
+    metrics = format_metrics(last.figures, last.worst) + last.coverage_gap
     so_far = f"{metrics} after round {last.round}" if metrics else f"round {last.round} is done"
     return Group(row, Text(so_far, "green"))
 

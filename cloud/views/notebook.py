@@ -33,9 +33,10 @@ class NotebookView(View):
                 self._line = line
             case RoundEvaluated():
                 last = self._state.last_evaluated
-                self._line = (
-                    f"{format_metrics(last.figures)} after round {last.round}" if last else ""
-                )
+                self._line = ""
+                if last is not None:
+                    metrics = format_metrics(last.figures) + last.coverage_gap
+                    self._line = f"{metrics} after round {last.round}"
         may_be_last = isinstance(event, Waiting | Problem)  # no event follows while the run waits
         if may_be_last or time.monotonic() - self._shown_at > REFRESH_INTERVAL_S:
             self._shown_at = time.monotonic()

@@ -119,8 +119,8 @@ def _describe_metrics(metrics: Figures, when: str = "") -> str:
 
 
 def _describe_samples(summary: Summary, counts: Mapping[str, int] | None) -> Iterator[str]:
-    if counts:
-        samples = Coverage(counts["devices"], counts["samples"]).describe(summary.devices)
+    if coverage := Coverage.from_record({COVERAGE_KEY: counts}):
+        samples = coverage.describe(summary.devices)
         split = f" (held out: {describe_split(summary.split)})" if summary.split else ""
         yield f"It was evaluated on {samples}{split}."
 

@@ -90,11 +90,10 @@ class Run(RunResult):
         if self.summary is None:
             return f"; not finished, {len(self.metrics)} rounds so far"
         value = get_final_columns(self.summary).get(self.main_metric)
-        return (
-            ""
-            if value is None
-            else f"; {self.main_metric} {format_metric(self.main_metric, value)}"
-        )
+        if value is None:
+            return ""
+        gap = self.describe_coverage_gap(self.main_metric)
+        return f"; {self.main_metric} {format_metric(self.main_metric, value)}{gap}"
 
     def _repr_html_(self) -> str:
         from hierfl.report.sections import describe_pace

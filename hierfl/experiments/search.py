@@ -21,6 +21,7 @@ from hierfl.errors import ConfigError
 from hierfl.experiments.code_versions import describe_code_versions, exclude_other_code
 from hierfl.experiments.figure import PLOT_FILE, write_sweep_plot
 from hierfl.experiments.limited_weights import describe_limited_weights
+from hierfl.experiments.partial_metrics import describe_partial_metrics
 from hierfl.experiments.rate_notes import describe_rate_at_grid_end
 from hierfl.experiments.settings import expand_grid, hide_grid_secrets
 from hierfl.experiments.table import (
@@ -205,6 +206,7 @@ def run_tuning(
         ranked = sorted(trials, key=_compute_rank_key)
         ranking = [_build_ranking_entry(trial) for trial in ranked]
         notes = [*describe_limited_weights(trials), *describe_code_versions(trials)]
+        notes += describe_partial_metrics(trials)
         notes += [
             f"Incomplete {trial.folder.name}: {losses}. To repeat it, remove {trial.folder}."
             for trial in trials

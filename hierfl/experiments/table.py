@@ -15,6 +15,7 @@ from typing import Any
 from hierfl.config import Config
 from hierfl.experiments.code_versions import describe_code_versions
 from hierfl.experiments.limited_weights import describe_limited_weights
+from hierfl.experiments.partial_metrics import describe_partial_metrics
 from hierfl.experiments.rate_notes import describe_untuned_rates
 from hierfl.experiments.table_formats import (
     CodeCell,
@@ -308,6 +309,7 @@ def _list_comparison_notes(
         MEGABYTES_NOTE,
         *[MEASURED_SECONDS_NOTE if columns.machines else SECONDS_NOTE] * columns.is_timed,
         *describe_untuned_rates(trials),
+        *describe_partial_metrics(trials),
         *describe_limited_weights(trials),
         *describe_code_versions(trials),
         *(columns.machines.notes if columns.machines else []),
@@ -436,6 +438,7 @@ def _list_sweep_notes(
         *([f"All with {', '.join(same)}."] if same else []),
         MEGABYTES_NOTE,
         *[f"wall_s: the {clock} seconds of a run."] * ("wall_s" in columns.extra),
+        *describe_partial_metrics(trials),
         *describe_limited_weights(trials),
         *describe_code_versions(trials),
         *(columns.machines.notes if columns.machines else []),

@@ -12,6 +12,7 @@ from hierfl.errors import ConfigError
 from hierfl.experiments.table_machines import compute_network_bytes, get_joules
 from hierfl.experiments.trials import ExperimentTrial
 from hierfl.file_names import RunFiles
+from hierfl.runs.coverage import Coverage
 from hierfl.runs.metric_keys import get_final_columns
 from hierfl.runs.results import JsonRow, Metrics, read_metrics
 
@@ -137,10 +138,11 @@ class TargetColumns:
         if self.metric not in metrics.names() or has_diverged:
             return None
         sign = 1 if self.is_higher_better else -1
+        # A value that lacks late devices says nothing about the target.
         evaluated = [
             (row, sign * value >= sign * self.value)
             for row, value in zip(rows, metrics.column(self.metric), strict=True)
-            if value is not None
+            if value is not None and not _lacks_late_devices(row)
         ]
         start = find_lasting_start([is_reached for _, is_reached in evaluated])
         return None if start is None else evaluated[start][0]
@@ -155,6 +157,11 @@ class TargetColumns:
             "network_bytes": compute_network_bytes(row, summary),
             "joules": get_joules(row),
         }
+
+
+def _lacks_late_devices(row: JsonRow) -> bool:
+    coverage = Coverage.from_record(row)
+    return coverage is not None and bool(coverage.late)
 
 
 def _format_cost(key: str, value: float | None) -> str:

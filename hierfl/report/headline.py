@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from hierfl.link.vote_counts import read_vote_counts
 from hierfl.report.sections import format_column_label
 from hierfl.runs.best_evaluation import read_best_evaluation
+from hierfl.runs.coverage import describe_coverage_gap, get_best_coverage
 from hierfl.runs.metric_keys import get_line_columns
 from hierfl.runs.results import RunResult
 from hierfl.runs.savings import choose_payload_baseline
@@ -37,10 +38,12 @@ def _describe_run(run: RunResult) -> str:
     if (found := _find_last_value(run, metric)) is not None:
         round_, value = found
         sentence += f", the {format_column_label(metric)} is {format_metric(metric, value)}"
+        sentence += run.describe_coverage_gap(metric)
         sentence += f" (in round {round_:,})" if round_ != last["round"] else ""
         best_round, best = read_best_evaluation(run.folder) or (round_, {})
         if best_round != round_ and metric in best:
             kept = format_metric(metric, best[metric])
+            kept += describe_coverage_gap(get_best_coverage(run.summary or {}))
             sentence += f" ({kept} with the best model, of round {best_round:,})"
         sentence += " and"
     else:
@@ -68,7 +71,9 @@ def _describe_runs(runs: Sequence[RunResult]) -> str:
     metric = runs[0].main_metric
     label = format_column_label(metric)
     values = sorted(
-        (found[1], run.label) for run in runs if (found := _find_last_value(run, metric))
+        (found[1], run.label + run.describe_coverage_gap(metric))
+        for run in runs
+        if (found := _find_last_value(run, metric))
     )
     if not values:
         return f"No run has a value of the {label} yet."

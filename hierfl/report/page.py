@@ -34,6 +34,7 @@ from hierfl.report.sections import (
 )
 from hierfl.report.timeline import TIMELINE_CSS, render_timeline
 from hierfl.runs.node_table import NodeTable, read_node_table
+from hierfl.runs.partial_metrics import describe_partial_curves
 from hierfl.runs.results import RunResult
 from hierfl.units import format_count
 
@@ -154,7 +155,9 @@ def _render_runs(runs: Sequence[RunResult], below_main_chart: str = "") -> str:
     }
     body = _render_subtitle(runs)
     body += f'<p class="result">{escape(describe_result(runs))}</p>'
-    body += _render_warnings(runs, tables) + render_main_chart(runs) + below_main_chart
+    body += _render_warnings(runs, tables) + render_main_chart(runs)
+    body += "".join(f"<p>{escape(note)}</p>" for note in describe_partial_curves(runs))
+    body += below_main_chart
     for heading, section in sections.items():
         if content := section(runs):
             body += f"<h2>{heading}</h2>{content}"

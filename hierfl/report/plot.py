@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import logging
 import math
 import textwrap
 from collections.abc import Sequence
@@ -16,7 +17,10 @@ import numpy.typing as npt
 from hierfl.errors import ConfigError, format_pip_command
 from hierfl.quoting import escape_unprintable
 from hierfl.report.chart import MAX_TICK_INTERVALS, choose_log_ticks
+from hierfl.runs.partial_metrics import describe_partial_curves
 from hierfl.runs.results import ENERGY_AXIS, RunResult
+
+log = logging.getLogger(__name__)
 
 X_AXIS_LABELS = {
     "round": "round",
@@ -341,6 +345,9 @@ def plot_runs(
     panel = build_runs_panel(runs, x, y)
     if log_y and any(np.any(np.asarray(curve.ys) <= 0) for curve in panel.curves):
         raise ConfigError("--log-y", f"{y} has values of 0 or less", "Use a linear axis.")
+    if y != "train_loss":
+        for note in describe_partial_curves(runs):
+            log.warning("%s", note)
     panel = replace(panel, log_x=panel.log_x if log_x is None else log_x, log_y=log_y)
     return draw_panels([[panel]])
 

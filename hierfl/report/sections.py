@@ -121,7 +121,8 @@ def _describe_coverage(run: RunResult) -> str:
     if coverage is None:
         return ""
     split = f"; held out: {describe_split(coverage.split)}" if coverage.split else ""
-    return coverage.describe(len(run.config.tree.devices)) + split
+    tree = run.config.tree
+    return coverage.describe(len({*tree.devices} - tree.later)) + split
 
 
 def _describe_worst_device(run: RunResult) -> str:

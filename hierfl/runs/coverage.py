@@ -13,6 +13,8 @@ COVERAGE_KEY = "evaluated_on"
 MAX_MISSED_EVALUATIONS = 2
 """A device that misses this many evaluations in a row is late; after one more, it has left."""
 
+_COUNT_KEYS = ("devices", "samples", "missing", "late")
+
 
 @dataclass(frozen=True)
 class CommonMetric:
@@ -44,6 +46,8 @@ class Coverage:
         versus_former: with `repeat`, the comparison with the previous run's model, if other devices
             evaluated that model.
         split: the number of held-out samples by kind of group; None for a test set.
+        missing: the number of the run's devices that the evaluation lacks; None: it lacks none.
+        late: how many of these devices were connected, but did not answer in time; None: none.
     """
 
     devices: int
@@ -52,6 +56,8 @@ class Coverage:
     versus_best: CommonMetric | None = None
     versus_former: CommonMetric | None = None
     split: dict[str, int] | None = None
+    missing: int | None = None
+    late: int | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return plain data, without the fields that do not apply."""
@@ -59,7 +65,8 @@ class Coverage:
 
     def to_counts(self) -> dict[str, int]:
         """Return only the numbers of devices and samples, as summary.json has them."""
-        return {"devices": self.devices, "samples": self.samples}
+        counts = self.to_json()
+        return {key: counts[key] for key in _COUNT_KEYS if key in counts}
 
     @classmethod
     def from_record(cls, record: Mapping[str, Any]) -> Coverage | None:
@@ -72,6 +79,7 @@ class Coverage:
         except (KeyError, TypeError, ValueError):
             return None
         has_counts = isinstance(coverage.devices, int) and isinstance(coverage.samples, int)
+        has_counts &= all(isinstance(gap, int | None) for gap in (coverage.missing, coverage.late))
         return coverage if has_counts and isinstance(coverage.split, dict | None) else None
 
     def describe(self, total_devices: int) -> str:
@@ -85,8 +93,32 @@ class Coverage:
         samples = f"{self.samples:,} {'sample' if self.samples == 1 else 'samples'}"
         if not self.devices:
             return f"{samples} at the cloud"
+        total_devices = max(total_devices, self.devices + (self.missing or 0))
         share = f"{self.devices} of " if self.devices < total_devices else ""
         return f"{samples} of {share}{format_count(max(self.devices, total_devices), 'device')}"
+
+    def describe_gap(self) -> str:
+        """Return the words that follow a metric which lacks devices; "" if it lacks none.
+
+        >>> Coverage(2, 200, missing=1).describe_gap()
+        ' on only 2 of 3 devices'
+        """
+        if not self.missing:
+            return ""
+        return f" on only {self.devices:,} of {self.devices + self.missing:,} devices"
+
+
+def describe_coverage_gap(evaluated_on: object) -> str:
+    """Return `Coverage.describe_gap` for a record's value of `COVERAGE_KEY`, which may be None."""
+    coverage = Coverage.from_record({COVERAGE_KEY: evaluated_on})
+    return coverage.describe_gap() if coverage else ""
+
+
+def get_best_coverage(summary: Mapping[str, Any]) -> object:
+    """Return the value of `COVERAGE_KEY` for the best model in a run's summary."""
+    best = summary.get("best")
+    own = best.get(COVERAGE_KEY) if isinstance(best, Mapping) else None
+    return own if isinstance(own, Mapping) else summary.get(COVERAGE_KEY)
 
 
 def is_same_group(first: Coverage | None, second: Coverage | None) -> bool:

@@ -23,6 +23,7 @@ from hierfl.datastats.facts import Facts
 from hierfl.errors import HierflError, PayloadError
 from hierfl.file_names import RunFiles
 from hierfl.runs.best_evaluation import read_best_evaluation
+from hierfl.runs.coverage import COVERAGE_KEY, describe_coverage_gap, get_best_coverage
 from hierfl.runs.descent import TracedModel
 from hierfl.runs.metric_keys import drop_shared_metrics, get_summary_metrics
 from hierfl.runs.result_warnings import describe_worse_model
@@ -211,6 +212,15 @@ def read_kept_evaluation(run: Path) -> tuple[int, dict[str, float | None]]:
     return summary.get("rounds", 0), get_summary_metrics(summary)
 
 
+def describe_kept_coverage_gap(run: Path) -> str:
+    """Return the words that follow the metrics of `read_kept_evaluation` if these lack devices."""
+    summary = read_summary_or_empty(run)
+    is_best = find_run_model(run).name == RunFiles.BEST_WEIGHTS
+    return describe_coverage_gap(
+        get_best_coverage(summary) if is_best else summary.get(COVERAGE_KEY)
+    )
+
+
 def format_run_history(folder: Path) -> list[str]:
     """Return a line for each finished run, with the main metric of the model that it has kept."""
     lines = []
@@ -224,9 +234,8 @@ def format_run_history(folder: Path) -> list[str]:
                 if name in metrics
             ]
             worse = summary.get("worse_than_former")
-            outcome = (
-                describe_worse_model(worse) if worse else ", ".join(metric_texts[:2]) or "done"
-            )
+            score = ", ".join(metric_texts[:2]) + describe_kept_coverage_gap(run)
+            outcome = describe_worse_model(worse) if worse else score or "done"
             lines.append(f"run {run.name}, {format_time(read_start_time(run))}: {outcome}")
     return lines
 

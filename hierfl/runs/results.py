@@ -15,6 +15,7 @@ from hierfl.errors import ConfigError, HierflError, IncompatibleReleaseError
 from hierfl.file_names import RunFiles
 from hierfl.quoting import quote_shell_path
 from hierfl.runs import strict_json
+from hierfl.runs.coverage import COVERAGE_KEY, Coverage, describe_coverage_gap
 from hierfl.runs.device_shares import DeviceShare, read_device_shares
 from hierfl.runs.metric_keys import METRICS_KEY, get_column_name, get_line_columns, get_line_metrics
 from hierfl.runs.node_table import NodeTable, read_node_table
@@ -60,6 +61,8 @@ OPTIONAL_LINE_KEYS = frozenset(
 MAIN_METRICS = ("server_accuracy", "accuracy", "mean_iou", "r2", "mse", "perplexity")
 """The main metric of a run is the first of these that it has."""
 
+_MISSING_COLUMN = f"{COVERAGE_KEY}.missing"
+
 
 class Metrics(Sequence[JsonRow]):
     """The lines of metrics.jsonl, one per round.
@@ -99,12 +102,22 @@ class Metrics(Sequence[JsonRow]):
         """Return the numeric columns as a table; of many rounds, the first and the last ones."""
         names = self.names()
         rows = [get_line_columns(row) for row in self._rows]
+        for row, missing in zip(rows, self.count_missing_devices(), strict=True):
+            if missing:
+                row[_MISSING_COLUMN] = missing
+        if any(_MISSING_COLUMN in row for row in rows):
+            names.append(_MISSING_COLUMN)
         if len(rows) > 2 * REPR_HEAD_ROWS:
             rows = [*rows[:REPR_HEAD_ROWS], dict.fromkeys(names, "..."), *rows[-REPR_HEAD_ROWS:]]
         cells = [names, *([_format_cell(row.get(name)) for name in names] for row in rows)]
         widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
         lines = ("  ".join(map(str.rjust, line, widths)) for line in cells)
         return "\n".join(lines) if rows else "Metrics([])"
+
+    def count_missing_devices(self) -> list[int]:
+        """Return for each round how many of the run's devices its evaluation lacks."""
+        coverages = map(Coverage.from_record, self._rows)
+        return [(coverage and coverage.missing) or 0 for coverage in coverages]
 
     def names(self) -> list[str]:
         """Return the names of the numeric columns, in the order of their first appearance."""
@@ -237,8 +250,16 @@ class RunResult:
         """Return the last values of `main_metric` and the loss, formatted as text, by name."""
         last = {name: self.metrics.last(name) for name in (self.main_metric, "loss")}
         return {
-            name: format_metric(name, value) for name, value in last.items() if value is not None
+            name: format_metric(name, value) + self.describe_coverage_gap(name)
+            for name, value in last.items()
+            if value is not None
         }
+
+    def describe_coverage_gap(self, column: str) -> str:
+        """Return the words that follow a column's last value if it lacks devices; otherwise ""."""
+        if column == "train_loss":
+            return ""
+        return describe_coverage_gap(self.metrics.last(COVERAGE_KEY))
 
     def axis(self, name: str) -> list[float]:
         """Return a plot's x values, one per round; see `X_AXES` and `ENERGY_AXIS`.

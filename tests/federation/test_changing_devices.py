@@ -101,7 +101,7 @@ def test_after_a_hard_device_has_left_the_others_decide(tmp_path, losses, tree):
         "loss": (10 * 2 + 30 * 8) / 40,
         "evaluated_on": {"devices": 2, "samples": 40},
     }
-    assert summary["evaluated_on"] == {"devices": 1, "samples": 10}
+    assert summary["evaluated_on"] == {"devices": 1, "samples": 10, "missing": 1}
     assert "10 samples of 1 of 2 devices" in (tmp_path / "report.html").read_text()
 
 

@@ -17,6 +17,7 @@ from hierfl.cloud.views.summary import format_vote_lines
 from hierfl.report.chart import ChartSeries, render_figure, render_legend, render_line_chart
 from hierfl.report.sections import format_column_label
 from hierfl.runs.costs import format_node_costs, format_run_energy
+from hierfl.runs.coverage import Coverage
 from hierfl.runs.metric_keys import get_column_name, get_line_columns
 from hierfl.runs.results import MAIN_METRICS, REQUIRED_LINE_KEYS
 from hierfl.runs.savings import choose_payload_baseline
@@ -27,6 +28,10 @@ WORST_PREFIX = "\0worst "
 PAYLOAD_KEY = "\0payload"
 """Chart columns: the prefix of the worst device's metric, and the key of all links' payload.
 The NUL character keeps them apart from the names of users' metrics."""
+
+EVALUATORS_KEY = "\0evaluators"
+MISSING_KEY = "\0missing"
+"""Chart columns of an evaluation that lacks devices: how many it covers, and how many it lacks."""
 
 MAX_NODES_WITH_COSTS = 60
 """The maximum number of nodes whose resource metrics the page shows."""
@@ -227,4 +232,6 @@ def _extract_chart_row(line: Mapping[str, Any]) -> dict[str, float | None]:
     match line.get("worst"):
         case {"metric": str(metric), "value": int() | float() as value}:
             numbers[f"{WORST_PREFIX}{get_column_name(metric)}"] = value
+    if (coverage := Coverage.from_record(line)) and coverage.missing:
+        numbers |= {EVALUATORS_KEY: coverage.devices, MISSING_KEY: coverage.missing}
     return {**numbers, PAYLOAD_KEY: sum(line["bytes"].values())}

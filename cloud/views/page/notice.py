@@ -13,6 +13,7 @@ from hierfl.cloud.views.state import NodeViewState, RunState
 from hierfl.cloud.views.summary import format_metrics
 from hierfl.config import CLOUD
 from hierfl.runs.adaptation_record import format_adaptation_lines
+from hierfl.runs.coverage import describe_coverage_gap
 from hierfl.runs.metric_keys import get_line_metrics
 from hierfl.runs.status import ABSENT_STATES
 from hierfl.units import format_count, join_names
@@ -125,7 +126,7 @@ def _build_result_notice(state: RunState) -> PageNotice:
     if summary is None:
         return PageNotice("result", "Done")
     rounds = format_count(summary.rounds, "round")
-    metrics = format_metrics(summary.figures)
+    metrics = format_metrics(summary.figures) + describe_coverage_gap(summary.evaluated_on)
     title = f"Done: {metrics} after {rounds}" if metrics else f"Done after {rounds}"
     stopped = summary.stopped and f"stopped early: {summary.stopped}"
     lines = (*format_adaptation_lines(summary.adaptation), summary.absences, stopped)

@@ -12,7 +12,8 @@ const PHASES = { waiting: "waiting", training: "training", done: "done", stopped
 const FIRST = ["server_accuracy", "accuracy", "mean_iou", "r2", "mse", "perplexity"];
 const WELL = new Set(["training", "voting", "waiting", "unknown", "done", "stopped", "paused"]);   // other states are troubles
 const WORST = "\0worst ", PAYLOAD = "\0payload";   // as in content.py; no metric has such a name
-const OWN = new Set(["round", "steps", "wall_s", "lr", "loss", "train_loss", PAYLOAD]);
+const EVALUATORS = "\0evaluators", MISSING = "\0missing";
+const OWN = new Set(["round", "steps", "wall_s", "lr", "loss", "train_loss", PAYLOAD, EVALUATORS, MISSING]);
 const AXES = { round: "rounds", wall_s: "time", bytes_all: "payload" };
 const NOTICE_OF_LOST_CLOUD = {
   kind: "stopped",
@@ -197,9 +198,10 @@ function showRounds() {
   const evaluated = rows.findLast(row => "loss" in row || main in row) || last;  // not every round may be
   $("metric-name").textContent = main || "accuracy";
   $("metric").textContent = main ? figure(main, evaluated[main]) : "-";
-  const best = main ? rows.map(row => row[main]).filter(v => v !== null && v !== undefined) : [];
+  const best = main ? rows.filter(row => !row[MISSING]).map(row => row[main]).filter(v => v !== null && v !== undefined) : [];
   // The evaluation may lag behind the round that the page shows at its top.
-  const after = row => "after round " + row.round.toLocaleString("en");
+  const gap = row => row[MISSING] ? `, on only ${row[EVALUATORS]} of ${row[EVALUATORS] + row[MISSING]} devices` : "";
+  const after = row => "after round " + row.round.toLocaleString("en") + gap(row);
   const note = after(evaluated) + (best.length && main === "accuracy" ? ", highest " + figure(main, Math.max(...best)) : "");
   const worst = name => WORST + name in evaluated ? ", worst device " + figure(name, evaluated[WORST + name]) : "";
   $("metric-note").textContent = note + (main ? worst(main) : "");

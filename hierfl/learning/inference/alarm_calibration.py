@@ -20,7 +20,11 @@ from hierfl.learning.inference.log_calibration import MIN_LOG_SAMPLES, LogCalibr
 from hierfl.learning.inference.recent_past import RecentPast
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.compute_device import move_batch
-from hierfl.learning.training.evaluation import compute_anomaly_threshold, enter_evaluation
+from hierfl.learning.training.evaluation import (
+    choose_modest_batch_size,
+    compute_anomaly_threshold,
+    enter_evaluation,
+)
 from hierfl.learning.training.sample_log import SampleLog
 from hierfl.learning.training.tasks import Reconstruction, Task
 from hierfl.learning.training.trainer import DeviceTrainer
@@ -33,7 +37,7 @@ ScoreFunction = Callable[[nn.Module, Batch], dict[str, torch.Tensor]]
 MAX_FITTED_VALUES = 2_000_000
 """The number of input values from which the covariance is estimated; it bounds the memory."""
 
-BATCH_SIZE = 64
+MIN_FITTED_SAMPLES = 64
 
 DRIFT_ALARM_FACTOR = 3
 """Users are warned of drift if the latest samples have this many times the expected alarms.
@@ -153,7 +157,7 @@ def calibrate_alarms(
         else:
             score = AlarmCalibration(scorer=scorer).make_score_function(task)
             # More samples than give a thousand false alarms would hardly change the threshold.
-            batches = _draw_batches(held_out or trained, math.ceil(1000 / false_alarms))
+            batches = _draw_batches(task, held_out or trained, math.ceil(1000 / false_alarms))
             scores = _compute_errors(score, model, batches)
     if not len(scores):
         return AlarmCalibration()
@@ -217,7 +221,7 @@ def _fit_scorer(task: Task, model: FlatModel, parts: Sequence[SampleSet]) -> Ano
     shape = task.facts.shape or ()
     if type(task).scores is not Reconstruction.scores or len(shape) not in (1, 2):
         return None
-    batches = [*_draw_batches(parts, max(BATCH_SIZE, MAX_FITTED_VALUES // math.prod(shape)))]
+    batches = [*_draw_batches(task, parts, max(MIN_FITTED_SAMPLES, MAX_FITTED_VALUES // math.prod(shape)))]
     rows = torch.cat([batch[0] if isinstance(batch, tuple | list) else batch for batch in batches])
     errors = _compute_errors(task.scores, model, iter(batches))
     if not len(errors) or not rows.isfinite().all():
@@ -228,13 +232,14 @@ def _fit_scorer(task: Task, model: FlatModel, parts: Sequence[SampleSet]) -> Ano
     return AnomalyScorer.fit(rows, float(errors.mean()))
 
 
-def _draw_batches(parts: Sequence[SampleSet], limit: int) -> Iterator[Batch]:
+def _draw_batches(task: Task, parts: Sequence[SampleSet], limit: int) -> Iterator[Batch]:
     """Yield about `limit` samples; at random, since a fixed step could follow a machine's cycle."""
+    batch_size = choose_modest_batch_size(task)
     share = limit / sum(map(len, parts))
     generator = torch.Generator().manual_seed(0)
     for part in parts:
         chosen = torch.randperm(len(part), generator=generator)[: math.ceil(share * len(part))]
-        yield from map(part.get_batch, torch.split(chosen.sort().values, BATCH_SIZE))
+        yield from map(part.get_batch, torch.split(chosen.sort().values, batch_size))
 
 
 def _compute_errors(score: ScoreFunction, model: FlatModel, batches: Iterator[Batch]) -> Array:

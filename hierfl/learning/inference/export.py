@@ -150,7 +150,7 @@ def _export_folder(
             del metrics[COVERAGE_KEY]
         # With these two, a cloud can go on from the exported model.
         traced = (DESCENT_KEY, "model_sha256") if DESCENT_KEY in run_info else ()
-        run_info = {key: run_info[key] for key in traced if key in run_info}
+        run_info = {key: run_info[key] for key in (*traced, COVERAGE_KEY) if key in run_info}
         run_info |= {"round": metrics.pop("round", None), "metrics": metrics}
         if get_column_name("round") in metrics:  # a metric with this name
             metrics["round"] = metrics.pop(get_column_name("round"))

@@ -29,6 +29,7 @@ from hierfl.learning.inference.base_predictor import BasePredictor, SampleScores
 from hierfl.learning.models.embeddings import embed_samples
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import guard_user_code, has_user_model_or_task
+from hierfl.learning.training.evaluation import choose_modest_batch_size
 from hierfl.learning.training.node_data import (
     NodeData,
     convert_to_samples,
@@ -169,7 +170,7 @@ class TorchPredictor(BasePredictor):
         Raises:
             ConfigError: if the task has no scores.
         """
-        size = samples.batch_size or PREDICTION_BATCH_SIZE
+        size = samples.batch_size or choose_modest_batch_size(self._task)
         for start in range(0, len(samples), size):
             end = min(start + size, len(samples))
             first = start

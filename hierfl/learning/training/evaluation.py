@@ -65,7 +65,7 @@ MetricValues = Mapping[str, float]
 """The loss and the task's metrics, by name; empty if the model was not evaluated."""
 
 MIN_EVALUATION_BATCH_SIZE = 64
-"""The smallest batch size of an evaluation."""
+"""The batch size of trials and predictions, unless training has much smaller batches."""
 
 MAX_CHECKED_SAMPLES = 64
 """The number of samples with which metrics are tried before a run, and compared in `TrialSums`.
@@ -96,20 +96,28 @@ def choose_evaluation_batch_size(batch_size: int) -> int:
 
     A gradient needs the outputs of all layers, an evaluation only the outputs of a few layers at a
     time. So a batch can be four times as large with the same memory, which takes a third less CPU
-    time.
+    time. There is no minimum: a device may train with tiny batches because its memory is short.
     """
-    return max(MIN_EVALUATION_BATCH_SIZE, 4 * batch_size)
+    return 4 * batch_size
+
+
+def choose_modest_batch_size(task: Task) -> int:
+    """Return a batch size for applying a task's model that fits the memory of every device."""
+    if not hasattr(task, "config"):  # a program can use a task outside of a run
+        return MIN_EVALUATION_BATCH_SIZE
+    smallest = choose_evaluation_batch_size(task.config.algorithm.min_batch_size)
+    return min(MIN_EVALUATION_BATCH_SIZE, smallest)
 
 
 def evaluate_model(
-    task: Task, model: FlatModel, samples: SampleSet, batch_size: int = MIN_EVALUATION_BATCH_SIZE
+    task: Task, model: FlatModel, samples: SampleSet, batch_size: int | None = None
 ) -> dict[str, float]:
     """Evaluate a model on all samples, and return the task's metrics by name."""
     return compute_metrics(task, compute_metric_sums(task, model, samples, batch_size))
 
 
 def compute_evaluation_sums(
-    task: Task, model: FlatModel, samples: SampleSet, batch_size: int = MIN_EVALUATION_BATCH_SIZE
+    task: Task, model: FlatModel, samples: SampleSet, batch_size: int | None = None
 ) -> EvaluationSums:
     """Evaluate a model, and return totals over the samples that can be added across devices.
 
@@ -127,7 +135,7 @@ def compute_metric_sums(
     task: Task,
     model: FlatModel,
     samples: SampleSet,
-    batch_size: int = MIN_EVALUATION_BATCH_SIZE,
+    batch_size: int | None = None,
     counter: BaselineCounter | None = None,
 ) -> dict[str, torch.Tensor]:
     """Return a task's metrics and its loss as sums over all samples, float64.
@@ -139,7 +147,8 @@ def compute_metric_sums(
         task: defines the metrics.
         model: the model.
         samples: the samples, prepared for the model.
-        batch_size: the batch size, unless the samples have their own.
+        batch_size: the batch size, unless the samples have their own; None: see
+            `choose_modest_batch_size`.
         counter: watches each batch, if given.
 
     Raises:
@@ -147,7 +156,7 @@ def compute_metric_sums(
         ConfigError: if the task's metrics are invalid.
     """
     has_small_batches = 0 < (samples.batch_size or 0) < MIN_EVALUATION_BATCH_SIZE
-    batch_size = samples.batch_size or batch_size
+    batch_size = samples.batch_size or batch_size or choose_modest_batch_size(task)
     known_axes = _sample_axes.setdefault(model, {})
     if (axes := known_axes.get(type(task))) is None:
         axes = known_axes[type(task)] = _find_sample_axes(task, model, samples, batch_size)
@@ -227,7 +236,8 @@ def _find_sample_axes(
         return {}
 
     count = min(batch_size, len(samples))
-    for size in (min(count, PROBED_SAMPLES), count):
+    # The probe is doubled, and should then still fit the memory.
+    for size in (min(count, PROBED_SAMPLES, max(2, batch_size // 2)), count):
         positions = torch.linspace(0, len(samples) - 1, size).long()
         if (once := try_batch(positions)) and (twice := try_batch(positions.repeat(2))):
             return {
