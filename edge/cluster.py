@@ -328,7 +328,7 @@ class EdgeCluster(InnerNodeFollower):
         resting = [
             child.name
             for child in map(self._grid.roster.of, sorted(self._coordinator.resting))
-            if child.member.in_round and child.member.is_connected
+            if child.member.in_round and child.member.is_present
         ]
         steps = len(voting.journal.decisions)
         return self._shares.encode_turnout(voting.counted_ballots, steps, resting)

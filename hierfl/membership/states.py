@@ -134,6 +134,12 @@ class MemberState:
         return self.presence is MemberPresence.CONNECTED
 
     @property
+    def is_present(self) -> bool:
+        """Whether the child is connected or, on a grid without streams, has ever had a base."""
+        has_no_stream = self.presence is MemberPresence.UNSEEN
+        return self.is_connected or (has_no_stream and self.verified_round > 0)
+
+    @property
     def is_lost(self) -> bool:
         """Whether the child should be connected by now, but is not."""
         return self.presence in (MemberPresence.LOST, MemberPresence.SUSPENDED)

@@ -14,7 +14,7 @@ from hierfl.report.run_changes import RunChange, describe_run_changes
 from hierfl.report.sections import format_column_label, list_metric_columns
 from hierfl.runs.best_evaluation import read_best_evaluation
 from hierfl.runs.metric_keys import drop_shared_metrics
-from hierfl.runs.repeated import list_runs, read_start_time
+from hierfl.runs.repeated import describe_kept_coverage_gap, list_runs, read_start_time
 from hierfl.runs.results import RunResult, load_run_result
 from hierfl.units import format_count, format_metric, format_time
 
@@ -72,6 +72,10 @@ class SeriesRun:
         text = "no score"
         if score is not None:
             text = f"{format_column_label(metric)} {format_metric(metric, score)}"
+            if run.summary is None:
+                text += run.describe_coverage_gap(metric)
+            else:
+                text += describe_kept_coverage_gap(run.folder)
         if run.summary is None:
             rounds = run.metrics[-1]["round"] if run.metrics else 0
             return f"{text} (unfinished, {format_count(rounds, 'round')})"

@@ -537,7 +537,7 @@ class RoundCoordinator:
         for child in self.grid.roster:
             if (ack := child.place.ack) is not None:
                 late += min(ack.late_devices, self.sample_weights.devices.get(child.node_id, 0))
-            elif child.member.is_connected and not child.place.is_out:
+            elif child.member.is_present and not child.place.is_out:
                 late += self.sample_weights.count_devices(child.node_id)
         return late
 

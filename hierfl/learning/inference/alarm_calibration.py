@@ -221,7 +221,9 @@ def _fit_scorer(task: Task, model: FlatModel, parts: Sequence[SampleSet]) -> Ano
     shape = task.facts.shape or ()
     if type(task).scores is not Reconstruction.scores or len(shape) not in (1, 2):
         return None
-    batches = [*_draw_batches(task, parts, max(MIN_FITTED_SAMPLES, MAX_FITTED_VALUES // math.prod(shape)))]
+    batches = [
+        *_draw_batches(task, parts, max(MIN_FITTED_SAMPLES, MAX_FITTED_VALUES // math.prod(shape)))
+    ]
     rows = torch.cat([batch[0] if isinstance(batch, tuple | list) else batch for batch in batches])
     errors = _compute_errors(task.scores, model, iter(batches))
     if not len(errors) or not rows.isfinite().all():

@@ -13,6 +13,7 @@ from hierfl.algorithms.base import Settings
 from hierfl.checkpoint.store import RunCheckpoints
 from hierfl.link.traffic import FaultCounts
 from hierfl.protocol.placement import DevicePlacement
+from hierfl.protocol.turnout import DeviceTurnout, TurnoutTotals
 from hierfl.rounds.state import ParentState, RoundResult
 from hierfl.telemetry.tier_traffic import TierTraffic
 from tests.federation.toy import LAYOUT
@@ -59,6 +60,8 @@ def test_a_state_comes_back_from_its_checkpoint(tmp_path: Path) -> None:
     state.placement = DevicePlacement(serial=9, away={"west-0": "east"})
     state.placement_serial = 9
     state.missed_rounds = Counter(west=2)
+    state.turnout = TurnoutTotals(4, {"east-0": DeviceTurnout(30, 2.5, 1.0)})
+    state.device_samples = {"east-0": 120}
     state.traffic_below = {"east": TierTraffic.from_list([6, 5, 4, 3, 2, 1])}
     state.faults_below = {"east": FaultCounts(late=1)}
     # A new field needs a value above. These two are arguments of `to_checkpoint` instead.
