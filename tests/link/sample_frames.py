@@ -105,10 +105,10 @@ MESSAGES = {
     "stock": stock(),
 }
 HELLO = pb.Hello(
-    name="east-1", protocol=7, run="6f" * 16, model="0a" * 32, plan="0b" * 32, revision=10
+    name="east-1", protocol=7, run="6f" * 16, model="0a" * 32, plan="0b" * 32, revision=11
 )
 WELCOME = pb.Welcome(
-    run="6f" * 16, node_id=2, model="0a" * 32, max_frame=4 * 98442 + 65536, revision=10
+    run="6f" * 16, node_id=2, model="0a" * 32, max_frame=4 * 98442 + 65536, revision=11
 )
 GOODBYES = {
     "done": (pb.Goodbye.DONE, "the run is done"),
