@@ -90,13 +90,15 @@ class TrainingDevice(RoundFollower):
         # The request leaves out the round's first `after` decisions.
         for decision in request.decisions[progress.applied - request.after :]:
             step = progress.applied + 1
-            if self._recovery.has_lost_ballot(progress):
+            was_counted = step > progress.voted and step in request.answered_steps
+            if was_counted or self._recovery.has_lost_ballot(progress):
                 self._compute_ballot(step)  # only to restore the momentum, after a restart
             self.replica.apply_decision(decision, replace(self.start, step=step))
             progress.applied = step
 
         # 2. Compute a minibatch's gradient at these weights, and pack the momentum's signs.
         ballot = self._compute_ballot(request.step)
+        self._recovery.note_vote()
 
         # 3. Send the signs. The majority comes back with the next step's request.
         if not self.config.report_loss:
@@ -104,9 +106,16 @@ class TrainingDevice(RoundFollower):
         return ballot
 
     def _compute_ballot(self, step: int) -> pb.Ballot:
-        self.round_state.voted = step
-        may_be_last = self._has_round_time or step == self._max_steps
-        ballot = self.replica.compute_ballot(self.location.make_step(self.start, step), may_be_last)
+        progress = self.round_state
+        progress.voted = step
+        at = self.location.make_step(self.start, step)
+        if self._counts_late_ballots:
+            progress.answered_steps.append(step)
+            at = replace(at, first_step=progress.first_step or step)
+        may_be_last = self.config.may_end_with_any_ballot or step == self._max_steps
+        ballot = self.replica.compute_ballot(at, may_be_last)
+        if self._counts_late_ballots and not ballot.abstains:
+            progress.first_step = at.first_step
         if step == self._max_steps:
             self._wait_for_checkpoint()
         return ballot
@@ -173,6 +182,7 @@ class TrainingDevice(RoundFollower):
             ledger.attach(self._trainer)
         self.round_state = DeviceRoundState()
         self._has_round_time = config.algorithm.round_time is not None
+        self._counts_late_ballots = config.quorum.counts_late_ballots
         self._max_steps = config.algorithm.most_steps
         self._recovery = DeviceRecovery(self.replica, self.location, self._max_steps)
         hides_sample_count = config.is_masked and config.data.is_own
@@ -208,6 +218,8 @@ class TrainingDevice(RoundFollower):
         # A second vote in the same step would update the algorithm state twice.
         if step <= self.round_state.voted and not self._restart_round(request.round):
             return pb.OutOfSync()
+        if self._has_uncounted_ballot(request):
+            self._restart_round(request.round)
         round_state = self.round_state
         if request.after > round_state.applied or not (request.examples or round_state.weighted):
             return self._make_out_of_sync_reply()
@@ -217,8 +229,17 @@ class TrainingDevice(RoundFollower):
             weight = request.devices * examples / request.examples
             self.start = replace(self.start, weight=weight)
             round_state.weighted = True
-        self._recovery.note_request(step, round_state)
+            if self._counts_late_ballots:
+                self._recovery.note_answered_steps()
         return None
+
+    def _has_uncounted_ballot(self, request: pb.StepRequest) -> bool:
+        """Return whether a request shows that one of the device's ballots was lost on its way.
+
+        Error feedback has taken that ballot for sent, so the device must take it back.
+        """
+        answered = self.round_state.answered_steps
+        return bool(request.examples and answered and answered != [*request.answered_steps])
 
     def _make_out_of_sync_reply(self) -> pb.OutOfSync:
         return pb.OutOfSync(round=self.start.round, applied=self.round_state.applied)
@@ -370,11 +391,20 @@ class TrainingDevice(RoundFollower):
         Raises:
             PayloadError: if a decision is malformed or missing.
         """
+        last_step = len(redo.decisions) + 1 if self._has_round_time else self._max_steps
+        decisions = redo.decisions
+        if self._counts_late_ballots:
+            if not redo.answered_steps:  # the device has left no trace in the round
+                self._recovery.note_answered_steps()
+                return Redone()
+            last_step = redo.answered_steps[-1]
+            decisions = decisions[: last_step - 1]
         self.vote(
             pb.StepRequest(
                 round=round_,
-                step=len(redo.decisions) + 1 if self._has_round_time else self._max_steps,
-                decisions=redo.decisions,
+                step=last_step,
+                decisions=decisions,
+                answered_steps=redo.answered_steps[:-1],
                 examples=redo.examples,
                 devices=redo.devices,
                 opening=redo.opening,

@@ -3,7 +3,7 @@
 A checkpoint holds the device's state at a round's start. The edge's decisions bring the weights up
 to date, but not the momentum, which depends on each gradient. So a device that has lost its state
 computes its earlier ballots again, from the same minibatches. A device that was only slow skips
-these ballots.
+these ballots. If late ballots count, the edge says which ballots the device had sent.
 """
 
 from __future__ import annotations
@@ -45,9 +45,18 @@ class DeviceRecovery:
 
     # -- what must be computed again -------------------------------------------------------------
 
-    def note_request(self, step: int, progress: DeviceRoundState) -> None:
-        """Note a request to vote; if the device has voted in the step before, it has caught up."""
-        self._is_in_step |= progress.voted == step - 1
+    def note_vote(self) -> None:
+        """Note that the device has answered a request, and so has made up for all lost ballots.
+
+        The steps that close meanwhile have no ballot of the device. A device that is slower than
+        the others would never catch up if it computed ballots for these steps, too.
+        """
+        self._is_in_step = True
+
+    def note_answered_steps(self) -> None:
+        """Note that the edge has named the round's ballots, so the device need not guess them."""
+        self._is_in_step = True
+        self.has_gone_back = False
 
     def has_lost_ballot(self, progress: DeviceRoundState) -> bool:
         """Return whether the device must vote again before it applies the next decision."""
@@ -110,6 +119,9 @@ class DeviceRecovery:
         """Return the whole state, with which another process can continue the round."""
         replica = self._replica
         checkpoint = replica.add_mid_round_state(replica.to_checkpoint(run, start, progress.rests))
+        if progress.answered_steps:
+            steps = " ".join(map(str, progress.answered_steps))
+            checkpoint = _add_values(checkpoint, answered=steps, first_step=progress.first_step)
         return _add_values(
             self._add_selection(checkpoint),
             weight=start.weight,
@@ -135,7 +147,11 @@ class DeviceRecovery:
         self._location.selected = _get_selection(checkpoint)
         self._is_in_step = is_in_step
         self.has_gone_back = has_gone_back
-        return replace(start, weight=weight), DeviceRoundState(rests, applied, voted, weighted)
+        progress = DeviceRoundState(rests, applied, voted, weighted)
+        if "answered" in checkpoint.values:
+            progress.answered_steps = [*map(int, checkpoint.get_value("answered", str).split())]
+            progress.first_step = checkpoint.get_value("first_step", int)
+        return replace(start, weight=weight), progress
 
     def _add_selection(self, checkpoint: Checkpoint) -> Checkpoint:
         selected = self._location.selected

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass
@@ -17,6 +17,8 @@ class DeviceRoundState:
             request.
         contribution: the device's contribution to the round's opening; None before it is computed.
         evaluated: the device's evaluation of the base; None before it is computed.
+        answered_steps: if late ballots count, the steps in which the device has voted or abstained.
+        first_step: if late ballots count, the step of the device's first ballot; 0: there is none.
     """
 
     rests: bool = False
@@ -25,3 +27,5 @@ class DeviceRoundState:
     weighted: bool = False
     contribution: bytes | None = None
     evaluated: bytes | None = None
+    answered_steps: list[int] = field(default_factory=list)
+    first_step: int = 0

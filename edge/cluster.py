@@ -163,7 +163,11 @@ class EdgeCluster(InnerNodeFollower):
         self._shares = DeviceShares(config)
         # A majority ignores the devices' weights, so they matter only between edges.
         self._uses_weights = len(config.tree.clusters) > 1 or not is_decided_by_majority(config)
-        self._paces = RoundPaces(grid.roster.membership.policy, has_devices=True)
+        self._paces = RoundPaces(
+            grid.roster.membership.policy,
+            has_devices=True,
+            counts_late_ballots=config.quorum.counts_late_ballots,
+        )
         self._opening = b""  # the edge's contribution to this round's opening
 
     @property
@@ -238,6 +242,9 @@ class EdgeCluster(InnerNodeFollower):
             resting=self._grid.names.keys() - sampled,
             children_build_model=True,
             is_region_model=config.tree.parent_of(self.start.node) != CLOUD,
+            find_answered_steps=partial(
+                self._recovery.find_answered_steps, round_ - 1, self._checkpoints
+            ),
         )
         devices.distribute_base(config.quorum.step_timeout, self._paces, self._has_final_base)
         return devices

@@ -25,12 +25,15 @@ class DecisionJournal:
         round: the round's number.
         step: the open step, from 1.
         decisions: the decisions of the closed steps.
+        answered_steps: if late ballots count, the steps whose requests each device has answered, by
+            name; otherwise empty. A restarted device computes the ballots of these steps again.
     """
 
     def __init__(self, round_: int, electorate: tuple[int, int, int], answer: bytes) -> None:
         self.round = round_
         self.step = 1
         self.decisions: list[bytes] = []
+        self.answered_steps: dict[str, list[int]] = {}
         self._electorate = electorate
         self._opening_answer = answer
         self._voters = b""
@@ -54,14 +57,17 @@ class DecisionJournal:
         self._keys = keys
         self._requests.clear()
 
-    def get_request(self, after: int, is_first: bool) -> EncodedStepRequest:
+    def get_request(self, after: int, is_first: bool, device: str = "") -> EncodedStepRequest:
         """Return a device's request to vote in this step; equal requests are serialized once.
 
         Args:
             after: the number of decisions that the device has applied.
             is_first: whether this is the device's first request in the round, which also carries
                 the electorate, the opening's answer and the masking keys.
+            device: the device's name; a first request also carries its `answered_steps`.
         """
+        if is_first and device in self.answered_steps:
+            return self._build_request(after, is_first, self.answered_steps[device])
         if (after, is_first) not in self._requests:
             self._requests[after, is_first] = self._build_request(after, is_first)
         return self._requests[after, is_first]
@@ -72,7 +78,9 @@ class DecisionJournal:
         # Devices never apply the last decision of a round: the next base includes its effect.
         return Redo(examples, devices, self.decisions[:-1], self._opening_answer, max_examples)
 
-    def _build_request(self, after: int, is_first: bool) -> EncodedStepRequest:
+    def _build_request(
+        self, after: int, is_first: bool, answered_steps: Sequence[int] = ()
+    ) -> EncodedStepRequest:
         decisions = self.decisions[after:]
         request = pb.StepRequest(
             round=self.round, step=self.step, after=after, decisions=decisions, voters=self._voters
@@ -81,5 +89,6 @@ class DecisionJournal:
             request.keys.extend(self._keys)
             request.examples, request.devices, request.most_examples = self._electorate
             request.opening = self._opening_answer
+            request.answered_steps.extend(answered_steps)
         payload = sum(map(len, decisions)) + len(request.opening)
         return EncodedStepRequest(self.round, self.step, frames.encode_step_frame(request), payload)

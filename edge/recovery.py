@@ -6,6 +6,7 @@ round must repeat that round to restore its momentum, so the edge also keeps tha
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 
 import numpy as np
@@ -24,6 +25,7 @@ from hierfl.numerics.layout import Layout
 from hierfl.protocol.messages import Base, Redo
 
 _ELECTORATE_FIELDS = ("examples", "devices", "most_examples")
+_ANSWERED_STEPS_FIELD = "answered_steps"
 
 
 class ClusterRecovery:
@@ -132,6 +134,8 @@ class ClusterRecovery:
         """Save a finished round's decisions, which a device needs if it and the edge restart."""
         if files is not None and (redo := self._make_redo_from_journal(round_)) is not None:
             values = {name: getattr(redo, name) for name in _ELECTORATE_FIELDS}
+            if self.journal is not None and self.journal.answered_steps:
+                values[_ANSWERED_STEPS_FIELD] = json.dumps(self.journal.answered_steps)
             arrays = {
                 str(i): bytes_to_array(payload)
                 for i, payload in enumerate([redo.opening, *redo.decisions])
@@ -149,6 +153,17 @@ class ClusterRecovery:
             notes.get_value(name, int) for name in _ELECTORATE_FIELDS
         )
         return Redo(examples, devices, decisions, opening, max_examples)
+
+    def find_answered_steps(
+        self, round_: int, files: RunCheckpoints | None, device: str
+    ) -> list[int]:
+        """Return a device's `DecisionJournal.answered_steps` of a round that `find_redo` has."""
+        if self.journal is not None and self.journal.round == round_:
+            return self.journal.answered_steps.get(device, [])
+        if files is None or (notes := files.read_notes()) is None or notes.round != round_:
+            return []
+        steps_by_device = json.loads(str(notes.values.get(_ANSWERED_STEPS_FIELD, "{}")))
+        return [*steps_by_device.get(device, [])]
 
     def count_recovery_bytes(self, devices: int) -> int:
         """Return the bytes that one device of a cluster needs to recover: a model and decisions."""

@@ -70,7 +70,12 @@ class ClusterAccount:
         """Record the voters and decisions of the round that `begin_round` has noted."""
         self._faults += FaultCounts(abstained=voting.abstained)
         decisions = [compute_decision_crc(decision) for decision in voting.journal.decisions]
-        record = replace(self._begun_round, voters_by_step=voting.electorates, decisions=decisions)
+        record = replace(
+            self._begun_round,
+            voters_by_step=voting.electorates,
+            decisions=decisions,
+            late_ballots=voting.late_ballots,
+        )
         self._record_round(run, record)
 
 

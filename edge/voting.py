@@ -9,6 +9,9 @@ milliseconds, so the link's event loop calls these methods as messages arrive:
 
 A step closes with the last ballot, or with a quorum after a deadline. After the last step,
 `make_report` returns the tally. The arithmetic is the algorithm's, by default `MajorityVote`.
+
+With `quorum.late: count`, `receive` also gets the ballots of earlier steps, and counts each in the
+open step. Such a device lacks several decisions, which its next request has.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ from hierfl.protocol.quantities import (
 )
 from hierfl.protocol.vectors import FLOAT32_LE, is_still_finite, vector_from_bytes, vector_to_bytes
 from hierfl.rounds.coordinator import RoundCoordinator
-from hierfl.runs.step_record import StepVoters
+from hierfl.runs.step_record import LateBallot, StepVoters
 
 log = logging.getLogger(__name__)
 
@@ -70,6 +73,7 @@ class VotingRound:
     Attributes:
         journal: the round's decisions.
         electorates: the devices that took part in each step; see `RoundRecord`.
+        late_ballots: see `RoundRecord`; complete after the last step.
         abstained: the number of abstentions.
         abstaining: the devices that abstained in their last answer, and why.
     """
@@ -104,6 +108,9 @@ class VotingRound:
         self.journal = DecisionJournal(start.round, electorate, answer or self._edge_round.greet())
         self.electorates: dict[int, StepVoters] = {}
         self._turnout: tuple[object, ...] = ({}, (), ())  # as last recorded in `electorates`
+        self._counts_late_ballots = config.quorum.counts_late_ballots
+        self.late_ballots: list[LateBallot] | None = [] if self._counts_late_ballots else None
+        self._is_last_step = self._max_steps == 1
         self.abstained = 0
         self.abstaining: dict[str, str] = {}
         self._ballot_count = 0  # in the open step
@@ -121,16 +128,30 @@ class VotingRound:
         """False: in this class, no step waits beyond its timeout for every connected device."""
         return False
 
+    @property
+    def counts_late_ballots(self) -> bool:
+        """Whether a ballot that has missed its step counts in the step in which it arrives."""
+        return self._counts_late_ballots
+
+    @property
+    def is_last_step(self) -> bool:
+        """Whether the round is known to end with the open step."""
+        return self._is_last_step
+
     def voters(self) -> set[int]:
         """Return the node ids of the devices that are asked to vote in the open step."""
         return self._children.voters
 
     def request(self, node_id: int) -> EncodedStepRequest | None:
         """Return the request to vote in the current step; None if the device lacks the base."""
-        voter: VoterState[np.ndarray] = self._roster.of(node_id).voter
+        child = self._roster.of(node_id)
+        voter: VoterState[np.ndarray] = child.voter
         if not voter.claimed:
             return None
-        request = self.journal.get_request(voter.applied, not voter.informed)
+        if self._counts_late_ballots and voter.answered < voter.asked < self.journal.step:
+            # A ballot may have been lost with its connection, and the device must take it back.
+            voter.informed = False
+        request = self.journal.get_request(voter.applied, not voter.informed, child.name)
         # A repeated request counts as recovery, so that a faulty device cannot cause endless
         # traffic.
         if voter.asked == request.step and not voter.again:
@@ -144,10 +165,13 @@ class VotingRound:
         if isinstance(answer, pb.OutOfSync):
             return self._handle_out_of_sync(node_id, answer)
         self._count_ballot(node_id, answer)
+        self._record_answer(node_id, answer.step)
         return AnswerOutcome.ANSWERED
 
     def receive_sum(self, node_ids: Sequence[int], ballots: pb.BallotSum) -> None:
         """Count the ballots of several devices, which their process has already added up."""
+        if self._counts_late_ballots:
+            raise PayloadError("a sum of several ballots, but individual ballots are required")
         if not all(map(fits_float32, ballots.losses)):
             raise PayloadError("a loss that is not a float32")
         planes = check_vote_counts(ballots.planes, self._algorithm.layout.d, len(node_ids))
@@ -184,8 +208,7 @@ class VotingRound:
         self._ballot_count = 0
         now = self._children.grid.now()
         elapsed = now - self._started_at
-        has_time = elapsed + elapsed / step <= (self._round_seconds or math.inf)
-        has_next_step = step < self._max_steps and has_time
+        has_next_step = self._plan_next_step(step, elapsed)
         if now - self._reported_at >= PROGRESS_INTERVAL_S or not has_next_step:
             self._reported_at = now
             self._on_progress(step, ballots, step / max(elapsed, 1e-9))
@@ -194,6 +217,8 @@ class VotingRound:
             # the step while the devices compute.
             later = self._children.grid.exchange.thread.call
             later(later, lambda: self._edge_round.prepare_step(self._get_open_step(), ballots))
+        else:
+            self._record_uncounted_ballots()
         return has_next_step
 
     # -- beyond StepRound ------------------------------------------------------------------------
@@ -213,6 +238,19 @@ class VotingRound:
         voter.again = False
         self.journal.set_electorate(self._update_weights())
 
+    def _plan_next_step(self, step: int, elapsed: float) -> bool:
+        """Return whether another step follows `step`, which has ended after `elapsed` seconds."""
+        if self._is_last_step:
+            return False
+        step_s = elapsed / step
+        round_s = self._round_seconds or math.inf
+        self._is_last_step = step + 1 == self._max_steps
+        if not self._counts_late_ballots:
+            return elapsed + step_s <= round_s
+        # The last step waits for the late ballots, so it must be known before it opens.
+        self._is_last_step |= elapsed + 2 * step_s > round_s
+        return True
+
     def _get_open_step(self) -> Step:
         """Return the open step."""
         if self._start.step != self.journal.step:
@@ -220,9 +258,9 @@ class VotingRound:
         return self._start
 
     def _mark_up_to_date(self, node_id: int) -> None:
-        """Note that a device has the decisions of all closed steps."""
+        """Note that a device has the decisions of its last request."""
         voter: VoterState[np.ndarray] = self._roster.of(node_id).voter
-        voter.applied = self.journal.step - 1
+        voter.applied = voter.asked - 1
         voter.informed = True
 
     def _add_sum(
@@ -340,6 +378,23 @@ class VotingRound:
             self.electorates[step] = StepVoters(*turnout)
             self._turnout = turnout
 
+    def _record_answer(self, node_id: int, asked: int) -> None:
+        """If late ballots count, record that a device's answer to the step `asked` has counted."""
+        if self.late_ballots is None:
+            return
+        name = self._roster.names[node_id]
+        self.journal.answered_steps.setdefault(name, []).append(asked)
+        if asked < self.journal.step:
+            self.late_ballots.append(LateBallot(name, asked, self.journal.step))
+
+    def _record_uncounted_ballots(self) -> None:
+        """If late ballots count, record those on which devices still work at the round's end."""
+        if self.late_ballots is None:
+            return
+        for child in self._roster:
+            if child.asked is not None and child.voter.answered < child.voter.asked:
+                self.late_ballots.append(LateBallot(child.name, child.voter.asked, 0))
+
     def _handle_out_of_sync(self, node_id: int, reply: pb.OutOfSync) -> AnswerOutcome:
         """Decide whether a device that is out of sync needs the base or another request."""
         self._children.charge_recovery(node_id, recoveries=1)
@@ -360,8 +415,7 @@ class VotingRound:
         step = self.journal.step
         abstains = ballot.abstains
         child.voter.answered = step
-        # With `round_time`, any step can be the last, so each ballot carries the buffers.
-        may_be_last = step == self._max_steps or self._round_seconds is not None
+        may_be_last = step == self._max_steps or self._config.may_end_with_any_ballot
         size = self._buffers.size if may_be_last and not abstains else 0
         buffers = (
             vector_from_bytes(ballot.buffers, size) if size or ballot.buffers else _EMPTY_VECTOR

@@ -131,6 +131,8 @@ class ReplayClusterGrid(RecordedGrid):
     def steps(self, round_: StepRound, timeout: float) -> StepEventIterator:
         joined = {node_id: name for node_id, name in self.names.items() if name in self.children}
         recorded = self._rounds.get(self._round)
+        if recorded is not None and recorded.late_ballots is not None:
+            return super().steps(_LateBallotStepRound(round_, recorded, joined), timeout)
         return super().steps(_RecordedStepRound(round_, recorded, joined), timeout)
 
 
@@ -186,6 +188,42 @@ class _RecordedStepRound(StepRound):
 
     def _get_recorded_voters(self) -> StepVoters:
         return self._recorded.get_voters(self._step) if self._recorded else StepVoters({})
+
+
+class _LateBallotStepRound(_RecordedStepRound):
+    """A recorded round that holds each late ballot back until the step in which it has counted."""
+
+    def __init__(self, round_: StepRound, recorded: RoundRecord, names: Mapping[int, str]) -> None:
+        super().__init__(round_, recorded, names)
+        self._counted_steps = {
+            (ballot.device, ballot.asked): ballot.counted for ballot in recorded.late_ballots or ()
+        }
+        self._held: dict[int, tuple[int, pb.Ballot]] = {}  # by node id: when it counts, the ballot
+
+    def voters(self) -> Iterable[int]:
+        recorded = self._get_recorded_voters()
+        lost = (name for name in recorded.late if (name, self._step) not in self._counted_steps)
+        skipped = {*recorded.absent, *lost}
+        free = self._names.keys() - self._held
+        return [
+            node_id
+            for node_id in self._round.voters()
+            if node_id in free and self._names[node_id] not in skipped
+        ]
+
+    def receive(self, node_id: int, answer: pb.Ballot | pb.OutOfSync) -> AnswerOutcome:
+        counted = self._counted_steps.get((self._names[node_id], self._step))
+        if counted is None or isinstance(answer, pb.OutOfSync):
+            return self._round.receive(node_id, answer)
+        self._held[node_id] = counted, answer
+        return AnswerOutcome.ANSWERED
+
+    def close(self) -> bool:
+        for node_id, (counted, ballot) in [*self._held.items()]:
+            if counted == self._step:
+                del self._held[node_id]
+                self._round.receive(node_id, ballot)
+        return super().close()
 
 
 def _find_unasked_newcomers(record: RoundRecord) -> set[str]:

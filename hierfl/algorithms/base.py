@@ -107,6 +107,8 @@ class Step:
             rounds.
         participants: at an edge that holds a vote, the devices that take part in the round, by
             their position in `EdgeRound.add`; a device's index here is its `device`. Otherwise ().
+        first_step: at a device, the step of its first ballot in the round. It is above 1 only with
+            `quorum.late: count`, if the device has begun the round late.
     """
 
     seed: int
@@ -120,6 +122,7 @@ class Step:
     zeros: ZeroSignPolicy = "cancel"
     regrouped: bool = False
     participants: tuple[int, ...] = ()
+    first_step: int = 1
 
     def draw(self, purpose: str) -> np.random.Generator:
         """Return a generator seeded by this seed, node, round and step, and by `purpose`."""
@@ -209,6 +212,9 @@ class EdgeRound(ABC):
     @abstractmethod
     def add(self, device: int, ballot: bytes) -> None:
         """Add a device's ballot (its encoded gradient or update) to the current step.
+
+        A step has at most one ballot of each device. With `quorum.late: count`, that ballot may
+        have been made for an earlier step of the round.
 
         Args:
             device: the sender's position in the cluster.

@@ -114,15 +114,15 @@ class EFLion(Algorithm):
     def ballot(self, state: State, gradient: np.ndarray, at: Step) -> bytes:
         """Add the gradient to the error-feedback residual, and return its packed signs.
 
-        In a round's first step, the signs are preceded by the scales (magnitudes) that these signs
-        stand for in the whole round.
+        In the device's first ballot of a round, the signs are preceded by the scales (magnitudes)
+        that its signs stand for in the whole round.
         """
         residual = state["residual"]
         for block in iter_cache_blocks(residual):
             part = residual[block]
             part += np.float32(at.weight) * gradient[block]
         scales_payload = b""
-        if at.step == 1:
+        if at.step == at.first_step:
             scales_payload = self.scales_codec.encode(abs(residual))
             state["scales"] = move_to_device_of(residual, self.scales_codec.decode(scales_payload))
         bits = at.signs(residual)

@@ -149,6 +149,7 @@ CONFLICTS: dict[str, list[Conflict]] = {
         _not_built(f.SPEEDS, f.APP, "a Flower app runs in real time"),
         _not_built(f.REPEAT, f.APP, "a Flower app has one run"),
         _not_built(f.MOBILITY, f.APP, "a Flower app has no fixed rounds"),
+        _not_built(f.LATE_BALLOTS, f.APP, "a Flower app's votes wait for all of their nodes"),
         _impossible(
             f.FAILOVER,
             f.APP_WITHOUT_EDGES,
@@ -237,6 +238,9 @@ CONFLICTS: dict[str, list[Conflict]] = {
         _impossible(
             f.FEW_PARTICIPANTS, f.SECURE_SUM, "a sum of two ballots shows each to the other"
         ),
+        _impossible(
+            f.LATE_BALLOTS, f.SECURE_SUM, "masks cancel only among the ballots of one step"
+        ),
         _impossible(algorithms(Trait.SINGLE_BALLOTS), f.SECURE_SUM, "an edge gets only the sum"),
         _impossible(
             f.SINGLE_BALLOT_OPTIONS, f.SECURE_SUM, "an edge gets only the sum, of all coordinates"
@@ -294,6 +298,14 @@ CONFLICTS: dict[str, list[Conflict]] = {
         ),
         _impossible(
             f.ROUND_TIME, algorithms(Trait.NEEDS_EQUAL_STEPS), "faster edges take more steps"
+        ),
+        _impossible(
+            f.FULL_QUORUM, f.LATE_BALLOTS, "no ballot is late if each step waits for all devices"
+        ),
+        _impossible(
+            f.WAITING_FOR_SLOW_DEVICES,
+            f.LATE_BALLOTS,
+            "a step either waits for a slow device, or counts its ballot later",
         ),
     ],
     "Codecs": [

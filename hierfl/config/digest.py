@@ -33,6 +33,9 @@ SHARED_SECTIONS = {
 }
 """The sections that must be equal at all nodes (except `data.root`), like the nodes' names."""
 
+LATE_BALLOTS_KEY = "quorum.late"
+"""The only key of `quorum` that must be equal at all nodes."""
+
 HASH_HEX_DIGITS = 12
 """The length of a key's hash in hexadecimal digits."""
 
@@ -104,6 +107,8 @@ def shared_config_values(config: Config) -> dict[str, Any]:
         del tree["app"]["path"], tree["app"]["node_config"]
     for parent, names in config.tree.children.items():
         tree[f"edges.{parent}" if parent != CLOUD else "edges"] = list(names)
+    if config.quorum.late:  # it changes what devices send, and how they recover
+        tree[LATE_BALLOTS_KEY] = config.quorum.late
     if config.moves_devices:
         tree["failover"] = config.failover is not None
         tree["mobility"] = config.model_dump(mode="json", include={"mobility"})["mobility"]

@@ -376,6 +376,15 @@ SMALL_CLUSTER = _make_feature(
 PERSONAL = make_key_feature("personal")
 BALANCE = make_key_feature("loss.balance")
 ROUND_TIME = make_key_feature("algorithm.round_time")
+LATE_BALLOTS = _make_value_feature("quorum.late", "count", None)
+FULL_QUORUM = _make_feature(
+    "`quorum.devices: 1`", lambda c: c.quorum.devices == 1, {"quorum.devices": 0.6}
+)
+WAITING_FOR_SLOW_DEVICES = _make_feature(
+    "`quorum.wait_for_slow_devices`",
+    lambda c: c.quorum.wait_for_slow_devices,
+    {"quorum.wait_for_slow_devices": None},
+)
 SELECTION = make_key_feature("algorithm.selection")
 GRADIENT_CLIP = make_key_feature("algorithm.clip")
 FALSE_ALARMS = make_key_feature("evaluate.false_alarms")

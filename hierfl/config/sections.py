@@ -352,6 +352,8 @@ class Quorum(ConfigSection):
             least `heartbeat`. A waiting node pings twice in this time; null: 540.
         wait_for_slow_devices: whether the deadline of a step is always `step_timeout`, instead of
             three times the usual duration. A disconnected device delays only one step.
+        late: `count` closes a step soon after its quorum, and counts a slow device's ballot in the
+            step in which it arrives. It needs `devices` below 1; null: late ballots are ignored.
     """
 
     devices: Share = 1.0
@@ -363,6 +365,12 @@ class Quorum(ConfigSection):
     wait_for_slow_edges: Bool | None = None
     idle_heartbeat: Annotated[Float, Field(ge=0.1, le=86400)] | None = None
     wait_for_slow_devices: Bool | None = None
+    late: Literal["count"] | None = None
+
+    @property
+    def counts_late_ballots(self) -> bool:
+        """Whether a ballot that has missed its step counts in a later one."""
+        return self.late == "count"
 
     @model_validator(mode="before")
     @classmethod

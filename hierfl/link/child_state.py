@@ -126,8 +126,10 @@ class PendingStepRequest(NamedTuple):
         step_token: an object that stands for one opening of a step, and is only compared with `is`.
         round_and_step: the numbers that the child's ballot must have.
         sent_at: when the request was sent, in seconds on the grid's clock.
+        attempt: tells the request's round from all others, also from a repetition of that round.
     """
 
     step_token: object
     round_and_step: tuple[int, int]
     sent_at: float
+    attempt: int = 0

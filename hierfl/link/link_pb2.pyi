@@ -398,7 +398,7 @@ class Goodbye(_message.Message):
     def __init__(self, code: _Optional[_Union[Goodbye.Code, str]] = ..., reason: _Optional[str] = ..., best: _Optional[int] = ...) -> None: ...
 
 class StepRequest(_message.Message):
-    __slots__ = ("round", "step", "after", "decisions", "examples", "devices", "opening", "most_examples", "voters", "keys", "optimizer")
+    __slots__ = ("round", "step", "after", "decisions", "examples", "devices", "opening", "most_examples", "voters", "keys", "optimizer", "answered_steps")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
@@ -410,6 +410,7 @@ class StepRequest(_message.Message):
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     OPTIMIZER_FIELD_NUMBER: _ClassVar[int]
+    ANSWERED_STEPS_FIELD_NUMBER: _ClassVar[int]
     round: int
     step: int
     after: int
@@ -421,7 +422,8 @@ class StepRequest(_message.Message):
     voters: bytes
     keys: _containers.RepeatedCompositeFieldContainer[SignedKey]
     optimizer: OptimizerDecision
-    def __init__(self, round: _Optional[int] = ..., step: _Optional[int] = ..., after: _Optional[int] = ..., decisions: _Optional[_Iterable[bytes]] = ..., examples: _Optional[int] = ..., devices: _Optional[int] = ..., opening: _Optional[bytes] = ..., most_examples: _Optional[int] = ..., voters: _Optional[bytes] = ..., keys: _Optional[_Iterable[_Union[SignedKey, _Mapping]]] = ..., optimizer: _Optional[_Union[OptimizerDecision, _Mapping]] = ...) -> None: ...
+    answered_steps: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, round: _Optional[int] = ..., step: _Optional[int] = ..., after: _Optional[int] = ..., decisions: _Optional[_Iterable[bytes]] = ..., examples: _Optional[int] = ..., devices: _Optional[int] = ..., opening: _Optional[bytes] = ..., most_examples: _Optional[int] = ..., voters: _Optional[bytes] = ..., keys: _Optional[_Iterable[_Union[SignedKey, _Mapping]]] = ..., optimizer: _Optional[_Union[OptimizerDecision, _Mapping]] = ..., answered_steps: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class OptimizerBallot(_message.Message):
     __slots__ = ("ticket", "number", "rule", "layout", "checksum", "tensors", "weight", "is_last", "departure")

@@ -29,7 +29,7 @@ from hierfl.link.usage_ledger import UsageLedger
 from hierfl.membership import events
 from hierfl.membership.parent import ParentMembership
 from hierfl.membership.policy import MAX_MISSED, MembershipPolicy
-from hierfl.membership.quorum_waiter import QuorumTimeAverage, QuorumWaiter
+from hierfl.membership.quorum_waiter import LateBallotWaiter, QuorumTimeAverage, QuorumWaiter
 from hierfl.membership.states import MemberStanding, MemberState
 from hierfl.process.log_throttle import WINDOW_S, LogThrottle
 from hierfl.units import join_names
@@ -93,6 +93,7 @@ class ChildRecord:
         voter: the child's progress in the steps of the current round.
         lacks_base: whether step requests are held back until the child has the round's base model.
         asked: the step request that the child has not answered yet, or None.
+        late_ballots: how many of the child's ballots in a row have counted only after their steps.
         overdue: the ids of the Flower messages that are no longer waited for, but which the child
             will still answer.
         replied_at: when the child's last reply or answer arrived, in seconds on the grid's clock.
@@ -130,6 +131,7 @@ class ChildRecord:
     voter: VoterState[Any] = field(default_factory=VoterState)
     lacks_base: bool = False
     asked: PendingStepRequest | None = None
+    late_ballots: int = 0
     answers: int = 0
     answer_s: float = 0.0
 
@@ -470,6 +472,12 @@ class ChildRoster:
     ) -> QuorumWaiter:
         """Return a new wait for answers of these children; see `QuorumWaiter` for the arguments."""
         return QuorumWaiter(self.membership, self._members, timeout, now, pace, patient)
+
+    def start_late_ballot_wait(
+        self, timeout: float, now: float, is_last_step: bool
+    ) -> LateBallotWaiter:
+        """Return a new wait for a step whose late ballots count; see `LateBallotWaiter`."""
+        return LateBallotWaiter(self.membership, self._members, timeout, now, is_last_step)
 
     def remind_if_due(self, waiter: QuorumWaiter, now: float) -> None:
         """Call `remind` if a wait lacks its quorum for long; `now` is on the wait's clock."""

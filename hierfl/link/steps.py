@@ -5,7 +5,9 @@ This module does no I/O: a transport sends its frames and passes on what it rece
 tests need no transport.
 
 Each child has at most one pending request. A child that is still busy with an earlier step when the
-next one opens gets its request after it has answered; the late answer is counted and dropped.
+next one opens gets its request after it has answered; the late answer is dropped. If the round
+counts late ballots, that answer is the child's ballot in the open step instead, and the child gets
+its next request with the next step. So a child never has more than one ballot in a step.
 
 The exchange runs in one thread; `base_grid.StepEventIterator` waits for a round in another.
 """
@@ -26,8 +28,13 @@ from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.child_state import PendingStepRequest
 from hierfl.link.loop import CallInbox, GridLoop
-from hierfl.link.roster import ChildRoster
-from hierfl.membership.quorum_waiter import QuorumTimeAverage, QuorumWaiter
+from hierfl.link.roster import ChildRecord, ChildRoster
+from hierfl.membership.quorum_waiter import (
+    MAX_LATE_BALLOTS,
+    LateBallotWaiter,
+    QuorumTimeAverage,
+    QuorumWaiter,
+)
 from hierfl.membership.states import MemberStanding
 
 log = logging.getLogger(__name__)
@@ -75,6 +82,16 @@ class StepRound(Protocol):
         Otherwise it waits for a quorum, and until a deadline for more.
         """
 
+    @property
+    def counts_late_ballots(self) -> bool:
+        """Whether `receive` also takes the answers to the round's earlier steps."""
+        return False
+
+    @property
+    def is_last_step(self) -> bool:
+        """With `counts_late_ballots`, whether the round ends with the open step."""
+        return False
+
     def voters(self) -> Iterable[int]:
         """Return the node ids of the children that vote in the open step."""
 
@@ -82,7 +99,7 @@ class StepRound(Protocol):
         """Return a child's request for the open step; None if it needs the base model first."""
 
     def receive(self, node_id: int, answer: pb.Ballot | pb.OutOfSync) -> AnswerOutcome:
-        """Process a child's answer to the request of the open step."""
+        """Process a child's answer to its last request, as a part of the open step."""
 
     def receive_sum(self, node_ids: Sequence[int], ballots: pb.BallotSum) -> None:
         """Process the sum of the ballots of several children in the open step."""
@@ -171,8 +188,11 @@ class StepExchange:
         self._clock = clock
         self._pace = QuorumTimeAverage()
         self._timeout = math.inf
+        self._late_timeout = math.inf  # the same, but it lasts between two rounds
         self._waiter: QuorumWaiter | None = None  # of the open step; None between two rounds
         self._round: StepRound
+        self._attempt = 0  # see `PendingStepRequest`
+        self._counts_late_ballots = False
         self._on_event: StepEventCallback | None = None
         self._timer_due_at = math.inf
 
@@ -188,7 +208,10 @@ class StepExchange:
                 the event calls `resume_child`.
         """
         self._round = round_
-        self._timeout = timeout
+        self._attempt += 1
+        # A round that was written for an earlier release may lack the attribute.
+        self._counts_late_ballots = getattr(round_, "counts_late_ballots", False)
+        self._timeout = self._late_timeout = timeout
         if self._roster.membership.policy.waits_for_slow_devices:
             self._pace.grace_s = math.inf
         self._on_event = on_event
@@ -284,15 +307,27 @@ class StepExchange:
 
     def _open_step(self) -> QuorumWaiter:
         """Open a step, and send its requests."""
-        step = self._roster.start_wait(
-            self._timeout, self._clock(), self._pace, self._round.patient
-        )
-        step.expect_answers(self._round.voters())
-        self._waiter = step
+        step = self._waiter = self._start_wait()
         # A copy, because sending may change the set.
         for node_id in tuple(step.missing):
             self._send_request(node_id)
         self._roster.usage.clock.set_waiting(self, True)
+        return step
+
+    def _start_wait(self) -> QuorumWaiter:
+        """Return the wait for the voters of the step that opens now."""
+        roster = self._roster
+        now = self._clock()
+        if not self._counts_late_ballots:
+            step = roster.start_wait(self._timeout, now, self._pace, self._round.patient)
+            step.expect_answers(self._round.voters())
+            return step
+        step = roster.start_late_ballot_wait(self._timeout, now, self._round.is_last_step)
+        step.expect_answers(self._round.voters())
+        if not step.is_last_step:
+            for child in map(roster.of, step.missing):
+                if child.is_busy or child.late_ballots >= MAX_LATE_BALLOTS:
+                    step.set_awaited(child.node_id, False)
         return step
 
     def _send_request(self, node_id: int) -> None:
@@ -315,7 +350,7 @@ class StepExchange:
             round_, number, frame, payload = request
             self._roster.ledger.add(child.name, "down", payload=payload, message=len(frame))
             # Set before sending, so that the answer always finds its request.
-            child.asked = PendingStepRequest(step, (round_, number), self._clock())
+            child.asked = PendingStepRequest(step, (round_, number), self._clock(), self._attempt)
             self._transport.transmit(node_id, frame)
 
     def _request_base(self, node_id: int) -> None:
@@ -351,13 +386,34 @@ class StepExchange:
         # Steps close without a child that is not awaited, so its answers are nearly always late.
         # Judge the child by its response time, or it would never be awaited again.
         was_late = child.member.missed or child.member.standing is not MemberStanding.AWAITED
-        if was_late and elapsed <= self._pace.compute_wait_limit(self._timeout):
+        if was_late and elapsed <= self._compute_wait_limit():
             roster.in_time(child.name)
-        if pending.step_token is self._waiter:
+        self._count_lateness(child, pending.step_token)
+        if pending.step_token is self._waiter or self._can_count_late(node_id, pending):
             return self._waiter
         roster.faults.add("late")
         log.info("late answer from %s", child.name)
         return None
+
+    def _compute_wait_limit(self) -> float:
+        """Return the seconds within which a child must answer for its ballot to count."""
+        if self._counts_late_ballots:
+            return self._late_timeout
+        return self._pace.compute_wait_limit(self._timeout)
+
+    def _count_lateness(self, child: ChildRecord, step: object) -> None:
+        """If late ballots count, note whether a child's answer to `step` has come in time."""
+        if not isinstance(step, LateBallotWaiter) or step.is_last_step:
+            return
+        # A step closes without a child that is not awaited, even if it would have been in time.
+        is_in_time = step is self._waiter or child.replied_at <= step.grace_ends_at
+        child.late_ballots = 0 if is_in_time else child.late_ballots + 1
+
+    def _can_count_late(self, node_id: int, pending: PendingStepRequest) -> bool:
+        """Return whether the answer to an earlier step is the child's part in the open step."""
+        if not self._counts_late_ballots or self._waiter is None:
+            return False
+        return pending.attempt == self._attempt and node_id in self._waiter.missing
 
     def _count_answers(self, step: QuorumWaiter, node_ids: Iterable[int]) -> None:
         now = self._clock()

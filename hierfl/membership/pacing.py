@@ -4,7 +4,8 @@ A round has two kinds of waits besides its steps: for the replies to the base, w
 opening and the evaluation, and for the reports. With a quorum below 1, each wait has a deadline
 that follows from its usual duration, as a step has. With `quorum.wait_for_slow_edges`, the deadline
 for edges is the timeout, and an edge may use that time to connect again;
-`quorum.wait_for_slow_devices` does the same for devices.
+`quorum.wait_for_slow_devices` does the same for devices. If late ballots count, connected devices
+have until the timeout for a base, so that all of them evaluate it and begin the round together.
 
 A child is judged separately in each kind of wait. A device with slow gradients acknowledges a base
 quickly, and this must not make the next step wait for it again.
@@ -77,8 +78,8 @@ class ExchangePace:
 class BasePace(ExchangePace):
     """The wait for the replies to a base: it covers children that are free, and usually in time."""
 
-    def __init__(self, max_missed: int, grace_s: float) -> None:
-        self.average = QuorumTimeAverage(grace_s=grace_s)
+    def __init__(self, max_missed: int, grace_s: float, awaits_connected: bool = False) -> None:
+        self.average = QuorumTimeAverage(grace_s=UNLIMITED_GRACE_S if awaits_connected else grace_s)
         self._waits_until_timeout = grace_s == UNLIMITED_GRACE_S
         self._max_missed = max_missed
         self._late_replies = Counter[str]()  # in a row, by child
@@ -134,17 +135,25 @@ class RoundPaces:
         policy: the parent's quorum and `max_missed`.
         has_devices: whether the parent is an edge.
         waits_until_timeout: whether deadlines are the timeouts, whatever the usual durations are.
+        counts_late_ballots: whether a connected device has until the timeout for a base.
     """
 
     def __init__(
-        self, policy: MembershipPolicy, has_devices: bool, waits_until_timeout: bool = False
+        self,
+        policy: MembershipPolicy,
+        has_devices: bool,
+        waits_until_timeout: bool = False,
+        counts_late_ballots: bool = False,
     ) -> None:
         grace_s = STRAGGLER_GRACE_S if has_devices else INNER_NODE_GRACE_S
         if waits_until_timeout or policy.waits_for_slow_devices:
             grace_s = UNLIMITED_GRACE_S
         self._policy = policy
         # An evaluation can take much longer than loading a base, so it has its own average.
-        self._bases = {evaluate: BasePace(policy.max_missed, grace_s) for evaluate in (False, True)}
+        self._bases = {
+            evaluate: BasePace(policy.max_missed, grace_s, counts_late_ballots)
+            for evaluate in (False, True)
+        }
         self._reports = ReportPace(grace_s)
         self._has_sent_base = False
 

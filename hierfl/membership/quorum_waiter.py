@@ -1,6 +1,7 @@
 """Decides how long a parent waits for its children: for a quorum, then briefly for the rest.
 
 The same rule serves base models, reports, the messages of Flower apps and the steps of a round.
+A step whose late ballots count loses nothing by closing early, so `LateBallotWaiter` waits less.
 """
 
 from __future__ import annotations
@@ -10,12 +11,19 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from hierfl.membership.parent import ParentMembership
+from hierfl.membership.policy import compute_quorum_size
 from hierfl.membership.states import MemberStanding, MemberState
 
 STRAGGLER_GRACE_S = 0.02
 STRAGGLER_GRACE_FACTOR = 3.0
 """If the quorum is less than all children, a step waits for the others until it has lasted
 `STRAGGLER_GRACE_S` seconds plus `STRAGGLER_GRACE_FACTOR` times the usual time until the quorum."""
+
+LATE_BALLOT_GRACE = 0.2
+"""If late ballots count, a step waits beyond its quorum for this share of the time until then."""
+
+MAX_LATE_BALLOTS = 3
+"""After so many late ballots in a row, steps do not wait for a device until it is in time again."""
 
 MIN_REMINDER_INTERVAL_S = 1.0
 """The minimum number of seconds between two warnings about children that have not answered."""
@@ -125,9 +133,15 @@ class QuorumWaiter:
         """Whether the minimum number of children that is needed to continue has answered."""
         if self._patient:
             return not self._awaited
-        needed = self._membership.count_needed_answers(len(self._asked))
         answers = len(self._asked) - len(self.missing)
-        return not self.missing or answers >= needed or self._can_spare_lost(answers)
+        return (
+            not self.missing
+            or answers >= self._count_needed_answers()
+            or self._can_spare_lost(answers)
+        )
+
+    def _count_needed_answers(self) -> int:
+        return self._membership.count_needed_answers(len(self._asked))
 
     def _can_spare_lost(self, answers: int) -> bool:
         """Return whether only lost children are missing, and resting ones make up the minimum."""
@@ -184,3 +198,63 @@ class QuorumWaiter:
         """
         pause = min(self._timeout, patience_left) if is_regular else patience_left
         self._remind_at = now + max(pause, MIN_REMINDER_INTERVAL_S)
+
+
+class LateBallotWaiter(QuorumWaiter):
+    """Decides when a step closes, if a ballot that misses it counts in a later step.
+
+    After its quorum, the step waits `LATE_BALLOT_GRACE` of its time longer. A round's last step
+    waits for all connected devices until the timeout, since no ballot counts in another round.
+
+    Args:
+        membership: see `QuorumWaiter`.
+        members: see `QuorumWaiter`.
+        timeout: see `QuorumWaiter`.
+        now: see `QuorumWaiter`.
+        is_last_step: see the attribute.
+
+    Attributes:
+        is_last_step: whether the round ends with this step.
+    """
+
+    def __init__(
+        self,
+        membership: ParentMembership,
+        members: Mapping[int, MemberState],
+        timeout: float,
+        now: float,
+        is_last_step: bool,
+    ) -> None:
+        super().__init__(membership, members, timeout, now)
+        self.is_last_step = is_last_step
+        self._quorum_at = now  # of the last answer that the quorum has needed
+
+    @property
+    def grace_ends_at(self) -> float:
+        """Until when a ballot for this step is in time; only valid once the step has a quorum."""
+        return self._quorum_at + LATE_BALLOT_GRACE * (self._quorum_at - self.started_at)
+
+    def mark_answered(self, node_id: int, now: float) -> None:
+        if not self.has_quorum:
+            self._quorum_at = now
+        super().mark_answered(node_id, now)
+
+    def mark_disconnected(self, node_id: int) -> None:
+        self._awaited.discard(node_id)
+
+    def list_late_children(self) -> list[int]:
+        """Return the node ids of the devices that have missed the round's last step."""
+        return super().list_late_children() if self.is_last_step else []
+
+    @property
+    def due_at(self) -> float:
+        if self.is_last_step or not self.has_quorum:
+            return super().due_at
+        return min(super().due_at, self.grace_ends_at)
+
+    def _count_needed_answers(self) -> int:
+        # If only a sample of the devices votes, a share of all devices could need the whole sample.
+        policy = self._membership.policy
+        floor = policy.least or self._membership.min_members or 1
+        share = compute_quorum_size(policy.quorum, len(self._asked))
+        return min(super()._count_needed_answers(), max(floor, share))

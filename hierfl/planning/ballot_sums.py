@@ -36,7 +36,9 @@ def get_ballot_sum_factory(
         algorithm_type.integers == Algorithm.integers
         and algorithm_type.figures == Algorithm.figures
     )
-    if config.is_masked or not are_signs or needs_single_ballots(algorithm):
+    # Late ballots belong to different steps, and each has the model's buffers.
+    needs_each = config.quorum.counts_late_ballots or needs_single_ballots(algorithm)
+    if config.is_masked or not are_signs or needs_each:
         return None
     return partial(SignVectorSum, algorithm.layout.d)
 

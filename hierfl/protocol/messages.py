@@ -150,6 +150,7 @@ class Redo:
         most_examples: the largest number of samples that counts for a device; 0: no limit.
         decisions: the decisions of all steps but the last.
         opening: the edge's answer to the gradients that devices may send before the first step.
+        answered_steps: with `quorum.late: count`, see `StepRequest.answered_steps`.
     """
 
     examples: int
@@ -157,6 +158,7 @@ class Redo:
     decisions: list[bytes] = field(default_factory=list)
     opening: bytes = b""
     most_examples: int = 0
+    answered_steps: list[int] = field(default_factory=list)
 
 
 @dataclass(frozen=True)

@@ -102,6 +102,7 @@ class RoundCoordinator:
         children_build_model: whether the children build the first base themselves.
         is_region_model: whether the base comes from a region. A region that loses its disk or
             repeats a round makes another base for the same round, which absent nodes miss.
+        find_answered_steps: returns `Redo.answered_steps` for the child with a name.
     """
 
     grid: BaseGrid
@@ -116,6 +117,7 @@ class RoundCoordinator:
     resting: Set[int] = frozenset()
     children_build_model: bool = False
     is_region_model: bool = False
+    find_answered_steps: Callable[[str], list[int]] = lambda name: []
     _request: Round | None = None  # once the round has started
     _buffers: np.ndarray = field(default_factory=lambda: np.empty(0, np.float32))
 
@@ -419,6 +421,7 @@ class RoundCoordinator:
             round_, request = repeated
             if isinstance(request, Redo):
                 self.charge_recovery(node_id, sum(map(len, request.decisions)))
+                request = replace(request, answered_steps=self.find_answered_steps(name))
             return make_request_messages({node_id: request}, round_)
         if position.round == 0 and self.round > 1:  # an edge may wait for its own devices
             self.grid.roster.joins(name)

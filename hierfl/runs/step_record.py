@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from hierfl.checkpoint.store import make_private_folder
 from hierfl.file_names import NodeFiles
@@ -35,6 +35,20 @@ class StepVoters:
     late: tuple[str, ...] = ()
 
 
+class LateBallot(NamedTuple):
+    """A ballot that has missed its step, in a run with `quorum.late: count`.
+
+    Attributes:
+        device: the sender.
+        asked: the step for which the ballot was computed.
+        counted: the step in which it has counted; 0: it has missed the round's last step, too.
+    """
+
+    device: str
+    asked: int
+    counted: int
+
+
 @dataclass(frozen=True)
 class RoundRecord:
     """A log of one round at one edge: which devices voted, and a checksum of each step's result.
@@ -49,6 +63,8 @@ class RoundRecord:
             base, but were not asked to run the round.
         has_other_attempt: whether the file has an earlier attempt at the round with another result.
         sampled: the devices that were drawn, if that depended on who was connected; else empty.
+        late_ballots: the late ballots that have left a trace in their devices' state; None if late
+            ballots do not count. A device takes back a ballot that is lost with its connection.
     """
 
     round: int
@@ -57,6 +73,7 @@ class RoundRecord:
     decisions: Sequence[int]
     has_other_attempt: bool = field(default=False, compare=False)
     sampled: tuple[str, ...] = ()
+    late_ballots: Sequence[LateBallot] | None = None
 
     @property
     def initial_voters(self) -> StepVoters:
@@ -119,6 +136,7 @@ class StepRecordWriter:
             "base": record.base,
             **({} if changes == {1: {}} else {"from": changes}),
             **({"sampled": record.sampled} if record.sampled else {}),
+            **({} if record.late_ballots is None else {"late_ballots": record.late_ballots}),
             "decisions": "".join(f"{checksum:08x}" for checksum in record.decisions),
         }
 
@@ -161,6 +179,16 @@ def _parse_rounds(lines: Iterable[bytes]) -> Iterator[RoundRecord]:
             digits = str(line["decisions"])
             decisions = [int(digits[i : i + 8], 16) for i in range(0, len(digits), 8)]
             record = RoundRecord(int(line["round"]), str(line["base"]), voters_by_step, decisions)
-            yield replace(record, sampled=tuple(map(str, line.get("sampled", ()))))
+            sampled = tuple(map(str, line.get("sampled", ())))
+            yield replace(record, sampled=sampled, late_ballots=_parse_late_ballots(line))
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
             log.warning("a damaged line in a record of steps is left out: %.80r", text)
+
+
+def _parse_late_ballots(line: Mapping[str, Any]) -> list[LateBallot] | None:
+    if "late_ballots" not in line:
+        return None
+    return [
+        LateBallot(str(device), int(asked), int(counted))
+        for device, asked, counted in line["late_ballots"]
+    ]

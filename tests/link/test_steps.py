@@ -64,6 +64,16 @@ class Round:
         return self.step <= self.steps
 
 
+class LateRound(Round):
+    """A round whose late ballots count."""
+
+    counts_late_ballots = True
+
+    @property
+    def is_last_step(self) -> bool:
+        return self.step == self.steps
+
+
 class Wires:
     """A transport, and who waits for the end: they note what they are given.
 
@@ -101,8 +111,8 @@ class Bench:
         thread, transport = cast(Any, self.clock), cast(Any, self.wires)
         self.exchange = StepExchange(thread, transport, self.roster, self.clock)
 
-    def start(self, steps: int = 3) -> Round:
-        round_ = Round(steps, set(self.roster.names))
+    def start(self, steps: int = 3, kind: type[Round] = Round) -> Round:
+        round_ = kind(steps, set(self.roster.names))
         self.exchange.start(cast(Any, round_), TIMEOUT_S, self.wires.over.append)
         return round_
 
@@ -306,3 +316,97 @@ def test_children_that_send_a_bad_sum_are_suspended(full: Bench) -> None:
         (2, "it sent a bad sum"),
         (3, "it sent a ballot for step 1.2, not 1.1"),
     ]
+
+
+def vote_after(bench: Bench, seconds: float, node_ids: Sequence[int], step: int) -> None:
+    bench.wait(seconds)
+    for node_id in node_ids:
+        bench.vote(node_id, step)
+
+
+@pytest.fixture
+def four() -> Bench:
+    return Bench(4, 0.6)
+
+
+def test_if_late_ballots_count_a_step_waits_a_fifth_longer_than_its_quorum(four: Bench) -> None:
+    round_ = four.start(5, LateRound)
+    vote_after(four, 1.0, [1, 2, 3], step=1)
+    four.wait(0.19)
+    assert round_.step == 1
+    four.wait(0.02)
+    assert round_.step == 2
+
+
+def test_a_late_ballot_counts_once_and_its_device_is_asked_in_the_next_step(four: Bench) -> None:
+    round_ = four.start(5, LateRound)
+    vote_after(four, 1.0, [1, 2, 3], step=1)
+    vote_after(four, 1.0, [1, 2, 3], step=2)  # the busy device is not waited for
+    vote_after(four, 0.5, [4], step=1)
+    assert [frame for node_id, frame in four.wires.sent if node_id == 4] == [b"step 1"]
+    vote_after(four, 0.5, [1, 2, 3], step=3)
+    assert round_.counted == [{1, 2, 3}, {1, 2, 3}, {1, 2, 3, 4}, set()]
+    assert (4, b"step 4") in four.wires.sent
+    assert not four.roster.faults.get_counts().late and not four.roster.unawaited
+
+
+def test_a_device_gains_no_say_by_repeating_a_late_ballot_or_by_reconnecting(four: Bench) -> None:
+    round_ = four.start(5, LateRound)
+    vote_after(four, 1.0, [1, 2, 3], step=1)
+    vote_after(four, 0.5, [4, 4], step=1)
+    assert four.wires.suspended == [(4, "it sent an answer without a request")]
+    four.exchange.handle_disconnect(4)
+    four.exchange.handle_connect(4)
+    assert (4, b"step 2") not in four.wires.sent
+    assert round_.step == 2
+
+
+def test_a_device_that_keeps_being_late_is_awaited_only_once_it_is_in_time(four: Bench) -> None:
+    round_ = four.start(20, LateRound)
+    for step in (1, 3, 5):
+        vote_after(four, 1.0, [1, 2, 3], step)
+        vote_after(four, 0.5, [4], step)
+        vote_after(four, 0.5, [1, 2, 3], step + 1)
+    vote_after(four, 1.0, [1, 2, 3], step=7)
+    assert round_.step == 8
+    vote_after(four, 0.1, [4], step=7)  # within the fifth
+    vote_after(four, 0.9, [1, 2, 3], step=8)
+    vote_after(four, 1.0, [1, 2, 3], step=9)
+    assert round_.step == 9
+
+
+def test_the_last_step_waits_for_a_late_ballot(four: Bench) -> None:
+    round_ = four.start(2, LateRound)
+    vote_after(four, 1.0, [1, 2, 3], step=1)
+    vote_after(four, 1.0, [1, 2, 3], step=2)
+    vote_after(four, TIMEOUT_S - 2, [4], step=1)
+    assert round_.counted[1] == {1, 2, 3, 4}
+    assert four.wires.over == [None]
+
+
+def test_the_last_step_does_not_wait_for_a_disconnected_device(four: Bench) -> None:
+    four.start(1, LateRound)
+    vote_after(four, 1.0, [1, 2, 3], step=1)
+    four.wires.detached.add(4)
+    four.exchange.handle_disconnect(4)
+    assert four.wires.over == [None]
+
+
+def test_no_ballot_crosses_into_another_round_or_a_repetition(four: Bench) -> None:
+    four.start(1, LateRound)
+    vote_after(four, 1.0, [1, 2, 3], step=1)
+    four.wait(TIMEOUT_S)
+    again = four.start(3, LateRound)  # with the same numbers of round and step
+    four.vote(4, step=1)
+    assert again.counted == [set()]
+    assert four.roster.faults.get_counts().late == 1
+
+
+def test_a_device_that_never_answers_soon_holds_up_no_last_step(four: Bench) -> None:
+    for _ in range(four.roster.max_missed):
+        four.start(1, LateRound)
+        vote_after(four, 1.0, [1, 2, 3], step=1)
+        four.wait(TIMEOUT_S)
+    round_ = four.start(1, LateRound)
+    vote_after(four, 1.0, [1, 2, 3], step=1)
+    assert round_.step == 2

@@ -49,26 +49,31 @@ def test_a_new_process_gets_the_weights_the_momentum_and_the_cluster(start_devic
 
 def test_a_slow_device_repeats_nothing(start_device):
     recovery, *_ = start_device()
-    recovery.note_request(1, DeviceRoundState())
+    recovery.note_vote()
     behind = DeviceRoundState(applied=1, voted=1)
-    recovery.note_request(4, behind)
     assert not recovery.has_lost_ballot(behind)
     assert not recovery.must_repeat_round(behind)
 
 
 def test_a_device_that_has_gone_back_computes_each_lost_ballot_once(start_device):
     recovery, *_ = start_device()
-    recovery.note_request(1, DeviceRoundState())
+    recovery.note_vote()
     recovery.note_repeated_round()
-    recovery.note_request(3, DeviceRoundState())
     assert recovery.has_lost_ballot(DeviceRoundState())
     assert not recovery.has_lost_ballot(DeviceRoundState(voted=1))
+
+
+def test_a_device_has_lost_no_ballot_in_the_steps_that_close_while_it_catches_up(start_device):
+    recovery, *_ = start_device()
+    recovery.note_repeated_round()
+    recovery.note_vote()
+    assert not recovery.has_lost_ballot(DeviceRoundState(applied=3, voted=3))
 
 
 def test_a_repeated_round_must_be_finished_even_after_catching_up(start_device):
     recovery, *_ = start_device()
     recovery.note_repeated_round()
-    recovery.note_request(1, DeviceRoundState())
+    recovery.note_vote()
     assert recovery.must_repeat_round(DeviceRoundState(voted=3))
     assert not recovery.must_repeat_round(DeviceRoundState(voted=4))
     assert not recovery.must_repeat_round(DeviceRoundState(rests=True))
@@ -93,8 +98,8 @@ def test_the_base_outlasts_the_rounds_steps(start_device, tmp_path, has_files):
 def test_another_process_continues_in_the_middle_of_a_round(start_device):
     recovery, *_ = start_device()
     start = replace(START, weight=1.5)
-    progress = DeviceRoundState(applied=1, voted=2, weighted=True)
-    recovery.note_request(3, progress)
+    progress = DeviceRoundState(applied=1, voted=2, weighted=True, answered_steps=[2], first_step=2)
+    recovery.note_vote()
     state = deepcopy(recovery.export_state("run", start, progress))
     assert (state.values["in_step"], state.values["repeated"]) == (True, False)  # as released
 

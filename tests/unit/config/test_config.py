@@ -105,7 +105,7 @@ def test_the_defaults() -> None:
         overlap: {rounds: 0}
         quorum: {devices: 1.0, edges: 1.0, step_timeout: 30.0, round_timeout: 600.0,
                  max_missed: 5, heartbeat: 10.0, wait_for_slow_edges: false, idle_heartbeat: null,
-                 wait_for_slow_devices: null}
+                 wait_for_slow_devices: null, late: null}
         security: {certs: null, revoked: null, insecure: false}
         faults: {sign_flip: [], random_vote: [], shout: [], label_flip: [], colluding: [],
                  attack: null}
