@@ -11,14 +11,15 @@ import threading
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing
 from functools import cache
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any, TypeVar, TypeVarTuple
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 QueuedCall = tuple[Callable[..., object], tuple[object, ...]]
 """A function and its arguments."""
@@ -43,6 +44,36 @@ CALL_END_TIMEOUT_S = 0.5
 """Seconds that the calls of a stopped server have to end before they are cancelled."""
 
 
+if sys.platform == "win32":
+    _SystemEventLoop = asyncio.ProactorEventLoop
+else:
+    _SystemEventLoop = asyncio.SelectorEventLoop
+
+
+class _ClosableEventLoop(_SystemEventLoop):
+    """An event loop that drops the calls that are scheduled after it was closed.
+
+    gRPC may have events for a loop long after the last link has ended, and whichever loop gets
+    such an event forwards it. asyncio's RuntimeError would keep that loop from its own events.
+    """
+
+    def call_soon(self, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None) -> Any:
+        try:
+            return super().call_soon(callback, *args, context=context)
+        except RuntimeError:
+            if not self.is_closed():
+                raise
+
+    def call_soon_threadsafe(
+        self, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
+    ) -> Any:
+        try:
+            return super().call_soon_threadsafe(callback, *args, context=context)
+        except RuntimeError:
+            if not self.is_closed():
+                raise
+
+
 class LinkLoop:
     """An event loop in a thread; all links of a process should share one.
 
@@ -52,8 +83,8 @@ class LinkLoop:
 
     def __init__(self) -> None:
         _register_fork_warning()
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="link", daemon=True)
+        self._loop = _ClosableEventLoop()
+        self._thread = threading.Thread(target=self._run_until_stopped, name="link", daemon=True)
         self._thread.start()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
@@ -68,16 +99,22 @@ class LinkLoop:
             self._loop.call_soon_threadsafe(function, *args)
 
     def close(self) -> None:
-        """Cancel all tasks, and end the thread.
-
-        The asyncio loop is not closed, since gRPC may still deliver events to it.
-        """
-        if self._thread.is_alive():
+        """Cancel all tasks, end the thread, and close the loop's file descriptors."""
+        if not self._thread.is_alive():
+            return
+        cancelled = self.run(_cancel_all_tasks())
+        # The loop ends even if Ctrl-C interrupts the waits below.
+        cancelled.add_done_callback(lambda _: self.call(self._loop.stop))
+        try:
+            cancelled.result(2 * CLOSE_TIMEOUT_S)
+        except TimeoutError:
             # A task that ignores its cancellation must not keep the process from ending.
-            with suppress(TimeoutError):
-                self.run(_cancel_all_tasks()).result(2 * CLOSE_TIMEOUT_S)
             self.call(self._loop.stop)
-            self._thread.join(CLOSE_TIMEOUT_S)
+        self._thread.join(CLOSE_TIMEOUT_S)
+
+    def _run_until_stopped(self) -> None:
+        with closing(self._loop):
+            self._loop.run_forever()
 
     def __enter__(self) -> LinkLoop:
         return self

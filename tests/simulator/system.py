@@ -58,7 +58,7 @@ class VirtualSystem:
         threading.Lock = threading._allocate_lock = VirtualLock
         threading.Thread = VirtualThread
         queue.SimpleQueue = VirtualQueue
-        asyncio.new_event_loop = VirtualEventLoop
+        asyncio.SelectorEventLoop = VirtualEventLoop
         sys.set_asyncgen_hooks = lambda *hooks, **named: None  # all loops would share them
         asyncio.all_tasks = lambda: {*asyncio.get_running_loop().tasks}
 
