@@ -107,8 +107,11 @@ class _WorkerProcess:
                         self._relay.handle(event)
 
     def kill(self) -> None:
+        """Kill the process, and close the two pipes with which `multiprocessing` watches it."""
         self._process.kill()
         self._process.join()
+        with suppress(ValueError):  # the exit code is unknown if the program ignores SIGCHLD
+            self._process.close()
 
     @contextmanager
     def _convert_connection_errors(self) -> Iterator[None]:

@@ -204,6 +204,10 @@ class ProcessManager:
         try:
             out, err = (at if at in command.inherited_streams else writer for at in (1, 2))
             handle = self._start_program(command, (out, err))
+        except BaseException:
+            os.close(reader)
+            log.close()
+            raise
         finally:
             # Only the child may hold the writing end, or the reader would never see end of file.
             os.close(writer)

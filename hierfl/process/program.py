@@ -120,6 +120,12 @@ class PythonProgram(subprocess.Popen[bytes]):
         assert self.stdin is not None
         self.stdin.close()
 
+    def wait(self, timeout: float | None = None) -> int:
+        """Wait for the program to exit, close the pipe to its stdin, and return its exit code."""
+        code = super().wait(timeout)
+        self.request_stop()
+        return code
+
 
 def main(arguments: Sequence[str]) -> None:
     """Run a program in this process, which ends with its launcher."""

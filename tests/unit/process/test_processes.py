@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -236,3 +237,18 @@ def test_the_end_of_a_stopped_process_is_not_reported_to_the_next_run(
     assert not processes.running
     second = processes.start(script(tmp_path, "", "second"))
     assert end(processes) is second
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_an_ended_or_unstartable_process_keeps_no_file_descriptor(
+    processes: ProcessManager, tmp_path: Path
+) -> None:
+    before = {*os.listdir("/proc/self/fd")}
+    processes.start(script(tmp_path, "pass"))
+    ended = end(processes)
+    missing = [str(tmp_path / "missing")]
+    with pytest.raises(FileNotFoundError) as failure:
+        processes.start(replace(script(tmp_path, "pass"), remote_prefix=missing))
+    assert {*os.listdir("/proc/self/fd")} <= before
+    # Both objects are still referenced, so no finalizer has closed anything.
+    assert ended.exit_code == 0 and failure.value.filename == missing[0]
