@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from contextlib import suppress
 
 import grpc
 
@@ -50,33 +51,31 @@ def test_closing_closes_the_asyncio_loop():
     assert event_loop.is_closed()
 
 
-def test_a_call_that_ends_after_its_loop_does_not_disturb_the_next_loop(caplog):
-    """The loop that is left gets the call's last event from gRPC, and forwards it."""
-    started = threading.Event()
-    may_end = asyncio.Event()
+def test_an_event_for_a_closed_loop_does_not_disturb_the_next_loop(caplog):
+    """The loop that is left gets the event from gRPC, and forwards it."""
 
-    async def handle(request, context):
-        started.set()
-        await may_end.wait()
+    async def echo(request, context):
         return request
 
-    async def start_call():
-        channel = grpc.aio.insecure_channel(address, [("grpc.enable_http_proxy", 0)])
-        return channel, channel.unary_unary("/test/Echo")(b"hello")
+    def open_channel():
+        return grpc.aio.insecure_channel(address, [("grpc.enable_http_proxy", 0)])
 
-    async def call_to_the_end():
-        channel, call = await start_call()
-        async with channel:
-            return await call
+    async def abandon_a_wait():
+        channel = open_channel()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(channel.wait_for_state_change(channel.get_state()), 0.01)
+        return channel
+
+    async def call():
+        async with open_channel() as channel:
+            return await channel.unary_unary("/test/Echo")(b"hello")
 
     with LinkLoop() as loop:
         listener = ParentListener("127.0.0.1:0", ["a"], loop)
-        address = listener.open({"/test/Echo": grpc.unary_unary_rpc_method_handler(handle)})
+        address = listener.open({"/test/Echo": grpc.unary_unary_rpc_method_handler(echo)})
         with LinkLoop() as earlier_loop:
-            _, abandoned_call = earlier_loop.run(start_call()).result(LIMIT_S)
-            assert started.wait(LIMIT_S)
-        loop.call(may_end.set)
-        abandoned_call.cancel()
-        assert loop.run(call_to_the_end()).result(LIMIT_S) == b"hello"
+            idle_channel = earlier_loop.run(abandon_a_wait()).result(LIMIT_S)
+        idle_channel.get_state(try_to_connect=True)  # gRPC now ends the abandoned wait
+        assert loop.run(call()).result(LIMIT_S) == b"hello"
         listener.close()
     assert "Event loop is closed" not in caplog.text
