@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.algorithms.base import count_local_steps
-from hierfl.cloud.batch_advice import advise_on_batch_sizes
 from hierfl.cloud.evaluation import ModelEvaluation
 from hierfl.cloud.files import add_result_warnings, write_file, write_summary
 from hierfl.cloud.idle_cores import describe_idle_cores
@@ -18,6 +17,7 @@ from hierfl.cloud.metrics import RoundMetrics, Summary, Worst
 from hierfl.cloud.metrics_file import MetricsFile
 from hierfl.cloud.model_checks import ModelChecks
 from hierfl.cloud.network_account import NetworkAccount
+from hierfl.cloud.pace_advice import advise_on_batch_sizes
 from hierfl.cloud.privacy_account import RunPrivacyAccount
 from hierfl.cloud.selection import ModelSelection
 from hierfl.cloud.views.base import RoundEvaluated, RunFinished, TrainingStarted, View, Waiting
@@ -56,9 +56,9 @@ from hierfl.runs.participation import (
     describe_missed_rounds,
     drop_unused_names,
 )
-from hierfl.runs.recent_work import RecentWork
 from hierfl.runs.result_warnings import ResultWarnings, describe_worse_model
 from hierfl.runs.strict_json import nan_to_none
+from hierfl.runs.work_history import WorkHistory
 from hierfl.telemetry.tier_traffic import TierTraffic
 
 log = logging.getLogger(__name__)
@@ -79,7 +79,7 @@ class RunWriter:
         read_energy: returns the energy of a simulated run; None: the nodes report their power.
         network: counts the IP bytes; None: the IP bytes are unknown.
         warnings: the warnings about the result; None: a new list, which `view` shows.
-        recent_work: the nodes' measured times, for the advice on batch sizes; None: there are none.
+        work_history: the nodes' measured times, for the advice on batch sizes; None: there are none.
 
     Attributes:
         privacy_account: counts the privacy budget over all runs; None without noise.
@@ -99,9 +99,9 @@ class RunWriter:
         read_energy: EnergyReader | None = None,
         network: NetworkAccount | None = None,
         warnings: ResultWarnings | None = None,
-        recent_work: RecentWork | None = None,
+        work_history: WorkHistory | None = None,
     ) -> None:
-        self._recent_work = recent_work
+        self._work_history = work_history
         self._local_steps = count_local_steps(initial.plan.algorithm)
         self._network = network
         self._config = config
@@ -418,7 +418,7 @@ class RunWriter:
             advice = describe_idle_cores(config, self._out, wall_s, evaluation_wait_s)
             summary = replace(summary, idle_cores=advice)
         batch_advice = advise_on_batch_sizes(
-            config, self._local_steps, self._recent_work, summary, self._device_examples
+            config, self._local_steps, self._work_history, summary, self._device_examples
         )
         summary = replace(summary, batch_advice=batch_advice)
         if config.privacy is not None and not summary.figures:

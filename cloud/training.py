@@ -100,9 +100,9 @@ class CloudTraining:
         # What Flower's own messages cost on the network is not known here.
         has_own_links = grid.meter is not None or isinstance(grid, MemoryGrid)
         network = NetworkAccount(config, grid.meter) if has_own_links else None
-        recent_work = nodes.recent_work if nodes else None
+        work_history = nodes.work_history if nodes else None
         self._run_writer = RunWriter(
-            config, initial, out, view, grid.now, read_energy, network, warnings, recent_work
+            config, initial, out, view, grid.now, read_energy, network, warnings, work_history
         )
         self._latest_model = LatestModelWriter(self._run_writer, out)
         self._selection = ModelSelection(

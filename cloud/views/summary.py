@@ -7,7 +7,6 @@ from itertools import chain
 from pathlib import Path
 
 from hierfl.cloud.metrics import Figures, Summary, Worst, figures_text, worst_text
-from hierfl.cloud.views.batch_advice import format_batch_advice
 from hierfl.cloud.views.result_commands import format_predict_command, suggest_copying_results
 from hierfl.config import Config
 from hierfl.config.paths import prefers_best_model
@@ -26,6 +25,7 @@ from hierfl.runs.best_evaluation import read_best_evaluation
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage
 from hierfl.runs.metric_keys import NOISE_SUFFIX
 from hierfl.runs.model_choice import ModelChoice
+from hierfl.runs.pace_advice import format_batch_advice
 from hierfl.runs.privacy_records import format_privacy_budget
 from hierfl.runs.result_warnings import WARNING_PREFIX, list_result_warnings
 from hierfl.runs.savings import choose_payload_baseline

@@ -29,7 +29,7 @@ from hierfl.runs.node_table import (
     format_node_rows,
     read_node_table,
 )
-from hierfl.runs.recent_work import RecentWork
+from hierfl.runs.work_history import WorkHistory
 from hierfl.telemetry.progress import NodeCostMetrics, filter_valid_metrics
 
 log = logging.getLogger(__name__)
@@ -93,7 +93,7 @@ class NodeRecorder:
         on_power: gets the mean `watts` and their `source` by node, and the phase's seconds.
 
     Attributes:
-        recent_work: the nodes' times in the last rounds.
+        work_history: the nodes' times in the last rounds.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class NodeRecorder:
         boards: Collection[str] = (),
         on_power: Callable[[Mapping[str, NodeCostMetrics], float], None] = lambda *phase: None,
     ) -> None:
-        self.recent_work = RecentWork()
+        self.work_history = WorkHistory()
         self._file = file
         self._ledger = ledger
         self._own = own
@@ -165,7 +165,7 @@ class NodeRecorder:
             if power is not None:
                 power_by_node[entry.name] = power
             rows.append(self._make_row(self._phase, entry, seconds, power))
-            self.recent_work.add_phase(entry, is_training=self._phase[1] == TRAIN_PHASE)
+            self.work_history.add_phase(entry, is_training=self._phase[1] == TRAIN_PHASE)
         rows.sort(key=lambda row: (NODE_ROLES.index(row.role), row.node))
         self._on_power(power_by_node, seconds)
         return rows

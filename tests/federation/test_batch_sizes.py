@@ -11,7 +11,7 @@ from torch.nn.functional import cross_entropy, linear
 from torch.utils.data import DataLoader, TensorDataset
 
 from hierfl import Classification
-from hierfl.cloud.views.batch_advice import format_batch_advice
+from hierfl.runs.pace_advice import format_batch_advice
 from tests.federation.memory_runs import ROUNDS, STEPS, model, run
 from tests.federation.round_times import time_round
 from tests.system import tiny

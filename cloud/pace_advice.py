@@ -19,7 +19,7 @@ from hierfl.config.quantities import parse_delay_us, resolve_gradient_time_s
 from hierfl.planning.batch_sizes import FIXED_SAMPLES, ProcessWork, balance_batch_sizes
 from hierfl.planning.link_timing import parse_link_rate
 from hierfl.process.resources import count_usable_cores
-from hierfl.runs.recent_work import RecentWork
+from hierfl.runs.work_history import WorkHistory
 from hierfl.tls.policy import is_loopback_address
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ The saving is an estimate from measured times, so a smaller saving is not worth 
 def advise_on_batch_sizes(
     config: Config,
     local_steps: int,
-    recent: RecentWork | None,
+    recent: WorkHistory | None,
     summary: Summary,
     examples: Mapping[str, int] | None = None,
 ) -> dict[str, Any] | None:
@@ -94,7 +94,7 @@ def _may_change_batch_sizes(config: Config) -> bool:
 
 
 def _list_work(
-    config: Config, local_steps: int, recent: RecentWork | None, summary: Summary
+    config: Config, local_steps: int, recent: WorkHistory | None, summary: Summary
 ) -> list[ProcessWork]:
     """Return the simulated or measured work of each process of devices; [] if it is unknown."""
     if config.is_simulated:
@@ -108,7 +108,7 @@ def _estimate_round_s(
     config: Config,
     processes: Sequence[ProcessWork],
     sizes: Mapping[str, int],
-    recent: RecentWork | None,
+    recent: WorkHistory | None,
 ) -> float:
     """Return the seconds that a round would take with the batch sizes `sizes`."""
     expected_s = max(
@@ -177,7 +177,7 @@ def _sum_paths(config: Config, own_s: Mapping[str, float]) -> dict[str, float]:
     return total_s
 
 
-def _list_measured_work(config: Config, recent: RecentWork) -> list[ProcessWork]:
+def _list_measured_work(config: Config, recent: WorkHistory) -> list[ProcessWork]:
     """Return the work of the devices that have taken part; [] if a part of it is unknown."""
     tree = config.tree
     devices = [name for name in tree.devices if recent.has_node(name)]
@@ -203,7 +203,7 @@ def _list_measured_work(config: Config, recent: RecentWork) -> list[ProcessWork]
 
 
 def _estimate_cpu_s(
-    processes: Sequence[ProcessWork], sizes: Mapping[str, int], recent: RecentWork
+    processes: Sequence[ProcessWork], sizes: Mapping[str, int], recent: WorkHistory
 ) -> float:
     """Return the least seconds of a round with new sizes, if all devices share this machine."""
     cpu_s = 0.0

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from hierfl.cloud import batch_advice
-from hierfl.cloud.views.batch_advice import format_batch_advice
+from hierfl.cloud import pace_advice
 from hierfl.config import load_config
 from hierfl.config.read import parse_yaml
 from hierfl.link import link_pb2 as pb
 from hierfl.planning.batch_sizes import ProcessWork, balance_batch_sizes
-from hierfl.runs.recent_work import RecentWork
+from hierfl.runs.pace_advice import format_batch_advice
+from hierfl.runs.work_history import WorkHistory
 from tests.effort import cases
 
 ROUNDS, STEPS = 5, 10
@@ -25,13 +25,13 @@ def advise(step_s, *sets, wall_s=None, link_s=(0.01,) * 4, cpu_share=0.0, **usag
     tree = ["edges=[{name: pi, devices: 4}]", f"algorithm={{batch_size: 32, edge_steps: {STEPS}}}"]
     config = load_config(None, [*tree, *sets])
     wall_s = wall_s or step_s
-    recent = RecentWork()
+    recent = WorkHistory()
     for name, own, wall, link in zip(config.tree.devices, step_s, wall_s, link_s, strict=False):
         used = pb.Usage(step_s=own, compute_s=STEPS * wall, cpu_s=STEPS * own * cpu_share, **usage)
         recent.add_phase(pb.NodeUsage(name=name, usage=used, transfer_s=STEPS * link), True)
     run_s = ROUNDS * STEPS * max(map(sum, zip(wall_s, link_s, strict=True)))
     summary = SimpleNamespace(rounds=ROUNDS, wall_s=run_s)
-    return batch_advice.advise_on_batch_sizes(config, 1, recent, summary)
+    return pace_advice.advise_on_batch_sizes(config, 1, recent, summary)
 
 
 def test_the_lines_name_the_slow_device_and_the_sizes():
@@ -70,7 +70,7 @@ def test_equal_devices_get_no_advice_for_a_regions_further_steps():
 
 @pytest.mark.parametrize(("cores", "is_advised"), [(2, False), (4, True)])
 def test_devices_on_one_machine_need_the_cores_for_larger_batches(monkeypatch, cores, is_advised):
-    monkeypatch.setattr(batch_advice, "count_usable_cores", lambda: cores)
+    monkeypatch.setattr(pace_advice, "count_usable_cores", lambda: cores)
     assert (advise(MIXED_S, cpu_share=1.0) is not None) == is_advised
 
 

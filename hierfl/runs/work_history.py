@@ -12,7 +12,7 @@ from hierfl.link.usage_ledger import MAX_SECONDS
 KEPT_ROUNDS = 15
 
 
-class RecentWork:
+class WorkHistory:
     """The medians of each node's times, which ignore the warm-up and short disturbances.
 
     Attributes:
