@@ -191,6 +191,9 @@ class Summary:
             `time_ratio` to the faster ones, the advised `batch_size`, the `saved_share` of the
             time that is expected, and `speeds` for a simulated run that needs them.
         device_shares: with a quorum below 1, the fields of each device's `DeviceShare`, by name.
+        late_advice: instead of `batch_advice`, if late ballots save more: `awaited`, `time_ratio`
+            and `saved_share` as there, the advised keys of `quorum`, and the `counted_share` of the
+            steps that is expected for the slowest device.
     """
 
     algorithm: str
@@ -240,6 +243,7 @@ class Summary:
     algorithm_advice: str | None = None
     batch_advice: Mapping[str, Any] | None = None
     device_shares: Mapping[str, Mapping[str, float | None]] | None = None
+    late_advice: Mapping[str, Any] | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the summary as plain data, with the metrics as in `RoundMetrics.to_json`."""

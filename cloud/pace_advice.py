@@ -1,31 +1,40 @@
-"""Finds out whether a run has waited for slow devices' gradients, and which batch sizes would help.
+"""Advises late ballots, batch sizes or nothing to a run that has waited for slow devices.
 
-Nothing changes during the run: the topology fixes the sizes, so that the run can be repeated.
+Both remedies are estimated for each measured round, and the one that saves more time is advised.
+The summary keeps the advice; `hierfl.runs.pace_advice` words it for the terminal and the report.
+Nothing changes during the run.
 """
 
 from __future__ import annotations
 
-import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from decimal import Decimal
-from statistics import median_low
+from functools import partial
+from statistics import fmean, median_low
 from typing import Any, TypeVar
 
+from hierfl.algorithms.outvoted_classes import is_decided_by_majority
+from hierfl.cloud.late_ballot_estimate import estimate_late_round
 from hierfl.cloud.metrics import Summary
-from hierfl.config import CLOUD, Config
+from hierfl.cloud.round_work import (
+    RoundWork,
+    RunWork,
+    collect_measured_work,
+    collect_simulated_work,
+)
+from hierfl.config import Config
 from hierfl.config.boards import list_boards
-from hierfl.config.quantities import parse_delay_us, resolve_gradient_time_s
+from hierfl.config.conflicts import find_conflicts
+from hierfl.config.dotted_keys import replace_config_values
 from hierfl.planning.batch_sizes import FIXED_SAMPLES, ProcessWork, balance_batch_sizes
-from hierfl.planning.link_timing import parse_link_rate
-from hierfl.process.resources import count_usable_cores
+from hierfl.planning.plan import find_run_setup
+from hierfl.protocol.sample_weights import compute_device_weights
+from hierfl.runs.device_shares import DeviceShare, find_unheard_devices
 from hierfl.runs.work_history import WorkHistory
-from hierfl.tls.policy import is_loopback_address
 
 T = TypeVar("T")
-
-MIN_MEASURED_ROUNDS = 3
-"""Advice needs three rounds; with fewer, the warm-up or one disturbance would decide."""
 
 MIN_TIME_RATIO = 1.5
 """A device counts as slow if its gradients take 1.5 times the faster devices' time.
@@ -34,229 +43,209 @@ Below that ratio, a device is late for its link or its number of steps rather th
 """
 
 MIN_SAVED_SHARE = 0.1
-"""The advice is given only if it is expected to save more than a tenth of the run's time.
+"""Advice is given only if it is expected to save more than a tenth of the run's time.
 
-The saving is an estimate from measured times, so a smaller saving is not worth new batch sizes.
+The saving is an estimate from measured times, so a smaller saving is not worth a change.
+"""
+
+MIN_AWAITED_SHARE = 0.95
+"""A run with a quorum has waited for all devices if this share of each one's ballots counted."""
+
+ADVISED_QUORUMS = (0.6, 0.7, 0.8, 0.9, 0.95)
+"""The values of `quorum.devices` that are tried; of equally good ones, the first is advised.
+
+With a smaller quorum, half of the devices could be late, and then late ballots gain little.
 """
 
 
-def advise_on_batch_sizes(
+def add_pace_advice(
+    summary: Summary,
     config: Config,
     local_steps: int,
-    recent: WorkHistory | None,
-    summary: Summary,
-    examples: Mapping[str, int] | None = None,
-) -> dict[str, Any] | None:
-    """Return `Summary.batch_advice`; None if other batch sizes would not clearly shorten the run.
+    history: WorkHistory | None,
+    samples: Mapping[str, int],
+) -> Summary:
+    """Return a summary with `late_advice` or `batch_advice`, if one would clearly shorten the run.
 
     Args:
+        summary: the run's summary, with its `device_shares`.
         config: the run's configuration.
         local_steps: the number of gradients for one ballot.
-        recent: the measured times of a run of real processes; None: there are none.
-        summary: the run's summary.
-        examples: the devices' numbers of samples, where they are known; no batch is larger.
+        history: the measured times of a run of real processes; None: there are none.
+        samples: the devices' numbers of samples, as far as they are known.
     """
-    if not _may_change_batch_sizes(config):
-        return None
-    examples = examples or {}
-    present = {name: config.algorithm.batch_size_of(name) for name in config.tree.devices}
-    present = _limit_sizes(present, examples)
-    algorithm = config.algorithm.model_copy(update={"batch_size": present})
-    config = config.model_copy(update={"algorithm": algorithm})
-    processes = _list_work(config, local_steps, recent, summary)
-    if len(processes) < 2:
-        return None
-    sizes = balance_batch_sizes(processes)
-    expected_s = _estimate_round_s(config, processes, sizes, recent)
-    slowest = max(processes, key=lambda work: work.compute_s + work.other_s)
-    saved_s = (slowest.compute_s + slowest.other_s - expected_s) * summary.rounds
-    faster_s = [work.step_s for work in processes if work.estimate_time_factor(sizes) > 1]
-    if saved_s <= MIN_SAVED_SHARE * summary.wall_s or not faster_s:
-        return None
-    usual_s = median_low(faster_s)
-    if slowest.step_s < MIN_TIME_RATIO * usual_s:  # it is late for its link, or has more steps
-        return None
-    awaited = _list_awaited_work(processes, sizes, usual_s)
-    advice = {
+    if config.is_noisy or list_boards(config.tree) or not _has_waited_for_all(config, summary):
+        return summary
+    sizes = {name: config.algorithm.batch_size_of(name) for name in config.tree.devices}
+    sizes = {name: min(size, samples.get(name) or size) for name, size in sizes.items()}
+    config = replace_config_values(config, {"algorithm.batch_size": sizes})
+    work = None
+    if config.is_simulated:
+        work = collect_simulated_work(config, local_steps, summary)
+    elif history is not None:
+        work = collect_measured_work(config, history, summary.rounds)
+    if work is None or len(work.usual.processes) < 2:
+        return summary
+    devices = work.usual.step_s
+    knows_samples = all(samples.get(name) for name in devices)
+    samples = {name: samples[name] for name in devices} if knows_samples else {}
+    # A ballot of several local steps is too large a part of its round to be used late.
+    late = _advise_late_ballots(work, samples, summary) if local_steps == 1 else None
+    batch = _advise_batch_sizes(work, samples, summary) if samples else None
+    if late and (not batch or late["saved_share"] > batch["saved_share"]):
+        return replace(summary, late_advice=late)
+    return replace(summary, batch_advice=batch)
+
+
+def _has_waited_for_all(config: Config, summary: Summary) -> bool:
+    """Return whether the slowest device has set the time of each round.
+
+    Otherwise either remedy could make the run longer.
+    """
+    quorum = config.quorum
+    algorithm = config.algorithm
+    if quorum.counts_late_ballots or algorithm.samples_devices or algorithm.round_time is not None:
+        return False
+    if (quorum.devices == 1 or quorum.wait_for_slow_devices) and (
+        quorum.edges == 1 or quorum.wait_for_slow_edges
+    ):
+        return True
+    counted = [share["counted_share"] or 0.0 for share in (summary.device_shares or {}).values()]
+    return min(counted, default=0.0) >= MIN_AWAITED_SHARE
+
+
+def _estimate_saved_share(
+    work: RunWork, estimate_round_s: Callable[[RoundWork], float], summary: Summary
+) -> float:
+    """Return the share of a run's time that a remedy would save, to two digits.
+
+    A round in which the remedy does harm counts fully. No round saves more than the usual round,
+    because no remedy shortens a warm-up or a stall.
+
+    Args:
+        work: the run's work.
+        estimate_round_s: returns the seconds that a round would take with the remedy.
+        summary: the run's summary.
+    """
+    usual_saved_s = work.usual.round_s - estimate_round_s(work.usual)
+    if usual_saved_s <= 0 or summary.wall_s <= 0:
+        return 0.0
+    expected_s = [estimate_round_s(round_work) for round_work in work.rounds]
+    saved_s = fmean(
+        min(usual_saved_s, round_work.round_s - seconds)
+        for round_work, seconds in zip(work.rounds, expected_s, strict=True)
+    )
+    # Computing and transfer can overlap, so a real round may be shorter than the sum of its parts.
+    real_s = summary.wall_s / summary.rounds
+    return round(min(saved_s, real_s - fmean(expected_s)) / real_s, 2)
+
+
+def _describe_slow_work(slow: list[ProcessWork], others: list[ProcessWork]) -> dict[str, Any]:
+    """Return `awaited` and `time_ratio` of an advice; {} if no gradient is clearly slower.
+
+    Args:
+        slow: the processes whose delay the remedy shortens.
+        others: the processes that have waited for them.
+    """
+    if not others:
+        return {}
+    usual_s = median_low(work.step_s for work in others)
+    awaited = [work for work in slow if work.step_s >= MIN_TIME_RATIO * usual_s]
+    awaited.sort(key=lambda work: -work.step_s)
+    if not awaited:
+        return {}
+    return {
         "awaited": [name for work in awaited for name in work.batch_sizes],
         "time_ratio": round(awaited[0].step_s / usual_s, 1),
-        "saved_share": round(min(saved_s / summary.wall_s, 1.0), 2),
-        "batch_size": _name_exceptions(present | _limit_sizes(sizes, examples)),
+    }
+
+
+# -- late ballots --------------------------------------------------------------------------------
+
+
+def _advise_late_ballots(
+    work: RunWork, samples: Mapping[str, int], summary: Summary
+) -> dict[str, Any] | None:
+    """Return `Summary.late_advice` for the quorum that saves most; None if none clearly helps."""
+    config = work.usual.config
+    followed = replace_config_values(config, {"quorum.devices": 0.6, "quorum.late": "count"})
+    # With `mobility`, it is not known which devices share an edge.
+    if config.mobility is not None or find_conflicts(find_run_setup(followed)):
+        return None
+    tried = (_try_quorum(quorum, work, samples, summary) for quorum in ADVISED_QUORUMS)
+    return max(filter(None, tried), key=lambda advice: advice["saved_share"], default=None)
+
+
+def _try_quorum(
+    quorum: float, work: RunWork, samples: Mapping[str, int], summary: Summary
+) -> dict[str, Any] | None:
+    """Return the advice for one quorum; None if it saves little, or leaves much data unheard."""
+    estimate = partial(estimate_late_round, quorum=quorum, rounds=summary.rounds)
+    counted = estimate(work.usual).counted_shares
+    total = sum(samples.values())
+    shares = {
+        name: DeviceShare(0, share, samples[name] / total if samples else None)
+        for name, share in counted.items()
+    }
+    processes = work.usual.processes
+    is_late = [any(counted[name] < 1 for name in process.batch_sizes) for process in processes]
+    slowness = _describe_slow_work(
+        [process for process, late in zip(processes, is_late, strict=True) if late],
+        [process for process, late in zip(processes, is_late, strict=True) if not late],
+    )
+    if not slowness or find_unheard_devices(shares):
+        return None
+    saved_share = _estimate_saved_share(work, lambda each: estimate(each).round_s, summary)
+    if saved_share <= MIN_SAVED_SHARE:
+        return None
+    return slowness | {
+        "saved_share": saved_share,
+        "counted_share": round(min(counted.values()), 2),
+        "quorum": {"devices": quorum, "late": "count"},
+    }
+
+
+# -- batch sizes ---------------------------------------------------------------------------------
+
+
+def _advise_batch_sizes(
+    work: RunWork, samples: Mapping[str, int], summary: Summary
+) -> dict[str, Any] | None:
+    """Return `Summary.batch_advice`; None if other batch sizes would not clearly help."""
+    config = work.usual.config
+    processes = work.usual.processes
+    weights = compute_device_weights(config, samples, is_decided_by_majority(config))
+    sizes = balance_batch_sizes(processes, weights, samples)
+    slowness = _describe_slow_work(
+        [process for process in processes if process.estimate_time_factor(sizes) < 1],
+        [process for process in processes if process.estimate_time_factor(sizes) > 1],
+    )
+    slowest = max(processes, key=lambda process: process.compute_s + process.other_s)
+    # Otherwise the slowest process is late for its link, or has more steps.
+    if next(iter(slowest.batch_sizes)) not in slowness.get("awaited", ()):
+        return None
+    saved_share = _estimate_saved_share(work, partial(_estimate_round_s, sizes), summary)
+    if saved_share <= MIN_SAVED_SHARE:
+        return None
+    present = {name: config.algorithm.batch_size_of(name) for name in config.tree.devices}
+    advice = slowness | {
+        "saved_share": saved_share,
+        "batch_size": _name_exceptions(present | sizes),
     }
     if config.is_simulated and not config.has_sample_speeds:
         advice["speeds"] = _name_exceptions({name: _split_speed(config, name) for name in present})
     return advice
 
 
-def _may_change_batch_sizes(config: Config) -> bool:
-    """Return whether a run has no privacy noise and no boards, and waits for all its devices."""
-    return not config.is_noisy and not list_boards(config.tree) and _waits_for_all_devices(config)
-
-
-def _list_work(
-    config: Config, local_steps: int, recent: WorkHistory | None, summary: Summary
-) -> list[ProcessWork]:
-    """Return the simulated or measured work of each process of devices; [] if it is unknown."""
-    if config.is_simulated:
-        return _list_simulated_work(config, local_steps, summary)
-    if recent is not None and summary.rounds >= MIN_MEASURED_ROUNDS:
-        return _list_measured_work(config, recent)
-    return []
-
-
-def _estimate_round_s(
-    config: Config,
-    processes: Sequence[ProcessWork],
-    sizes: Mapping[str, int],
-    recent: WorkHistory | None,
-) -> float:
+def _estimate_round_s(sizes: Mapping[str, int], work: RoundWork) -> float:
     """Return the seconds that a round would take with the batch sizes `sizes`."""
-    expected_s = max(
-        work.compute_s * work.estimate_time_factor(sizes) + work.other_s for work in processes
-    )
-    if recent is not None and all(map(is_loopback_address, config.addresses().values())):
-        expected_s = max(expected_s, _estimate_cpu_s(processes, sizes, recent))
-    return expected_s
-
-
-def _list_awaited_work(
-    processes: Sequence[ProcessWork], sizes: Mapping[str, int], usual_s: float
-) -> list[ProcessWork]:
-    """Return the slow processes that the batch sizes `sizes` speed up, the slowest first.
-
-    A process is slow if its step takes at least `MIN_TIME_RATIO` times `usual_s` seconds.
-    """
-    return [
-        work
-        for work in sorted(processes, key=lambda work: -work.step_s)
-        if work.estimate_time_factor(sizes) < 1 and work.step_s >= MIN_TIME_RATIO * usual_s
-    ]
-
-
-def _limit_sizes(sizes: Mapping[str, int], examples: Mapping[str, int]) -> dict[str, int]:
-    return {name: min(size, examples.get(name) or size) for name, size in sizes.items()}
-
-
-def _waits_for_all_devices(config: Config) -> bool:
-    """Return whether the slowest device sets the time of each round.
-
-    Otherwise the larger batches of the other devices could make the run longer.
-    """
-    quorum = config.quorum
-    return (
-        (quorum.devices == 1 or quorum.wait_for_slow_devices is True)
-        and (quorum.edges == 1 or quorum.wait_for_slow_edges is True)
-        and not config.algorithm.samples_devices
-        and config.algorithm.round_time is None
-    )
-
-
-def _group_by_process(config: Config, devices: Sequence[str]) -> list[dict[str, int]]:
-    """Return the batch sizes of some devices, with one mapping for each process."""
-    hosts = {name: host for host, names in config.hosts.items() for name in names}
-    groups: dict[str, dict[str, int]] = {}
-    for name in devices:
-        groups.setdefault(hosts.get(name, name), {})[name] = config.algorithm.batch_size_of(name)
-    return [*groups.values()]
-
-
-def _count_steps(config: Config) -> dict[str, int]:
-    """Return each device's number of steps in a round of the cloud."""
-    return {
-        device: inner.rounds * config.algorithm.edge_steps
-        for inner in config.tree.inner
-        for device in inner.node.devices
-    }
-
-
-def _sum_paths(config: Config, own_s: Mapping[str, float]) -> dict[str, float]:
-    """Return, for each node, its own seconds plus the seconds of its edge and regions."""
-    total_s = {CLOUD: 0.0}
-    for parent, children in config.tree.children.items():  # parents before their children
-        total_s |= {child: total_s[parent] + own_s[child] for child in children}
-    return total_s
-
-
-def _list_measured_work(config: Config, recent: WorkHistory) -> list[ProcessWork]:
-    """Return the work of the devices that have taken part; [] if a part of it is unknown."""
-    tree = config.tree
-    devices = [name for name in tree.devices if recent.has_node(name)]
-    step_s = {name: recent.find_usual_s(name, "step_s") for name in devices}
-    hosted = {name for names in config.hosts.values() for name in names}
-    # Earlier releases do not report their steps, and only `hosts` tells who shares a process.
-    if not all(step_s.values()) or recent.sharing_devices - hosted:
-        return []
-    own_s = {name: recent.find_usual_s(name, "transfer_s") for name in tree.roles}
-    for parent in tree.children:
-        own_s[parent] += recent.find_usual_s(parent, "compute_s")
-    other_s = _sum_paths(config, own_s)
-    steps = _count_steps(config)
-    return [
-        ProcessWork(
-            sizes,
-            compute_s=sum(steps[name] * step_s[name] for name in sizes),
-            other_s=max(other_s[name] for name in sizes),
-            steps=max(steps[name] for name in sizes),
-        )
-        for sizes in _group_by_process(config, devices)
-    ]
-
-
-def _estimate_cpu_s(
-    processes: Sequence[ProcessWork], sizes: Mapping[str, int], recent: WorkHistory
-) -> float:
-    """Return the least seconds of a round with new sizes, if all devices share this machine."""
-    cpu_s = 0.0
-    for work in processes:
-        used_s = sum(recent.find_usual_s(name, "cpu_s") for name in work.batch_sizes)
-        cpu_s += min(used_s, work.compute_s) * work.estimate_time_factor(sizes)
-    return cpu_s / count_usable_cores()
-
-
-def _list_simulated_work(config: Config, local_steps: int, summary: Summary) -> list[ProcessWork]:
-    """Return the devices' work by `speeds` and `links`; [] if a gradient takes no time."""
-    tree = config.tree
-    devices = [name for name in tree.devices if name not in tree.later]
-    gradient_s = {name: config.gradient_time_of(name) for name in devices}
-    if not all(gradient_s.values()):
-        return []
-    steps = _count_steps(config)
-    own_s = {
-        name: _estimate_link_s(config, name, steps.get(name, 1), summary) for name in tree.roles
-    }
-    other_s = _sum_paths(config, own_s)
-    return [
-        ProcessWork(
-            sizes,
-            compute_s=sum(steps[name] * local_steps * gradient_s[name] for name in sizes),
-            other_s=max(other_s[name] for name in sizes),
-            steps=max(steps[name] for name in sizes),
-            fixed_samples=max(_count_fixed_samples(config, name) for name in sizes),
-        )
-        for sizes in _group_by_process(config, devices)
-    ]
-
-
-def _estimate_link_s(config: Config, node: str, exchanges: int, summary: Summary) -> float:
-    """Return the seconds for which a round uses a node's link, with its tier's mean payload."""
-    role = config.tree.roles[node]
-    if role == "cloud":
-        return 0.0
-    link = config.links.of(role, node)
-    node_rounds = summary.rounds * (summary.devices if role == "device" else summary.edges)
-    up_s = 8 * summary.bytes[f"{role}_up"] / parse_link_rate(link.up)
-    down_s = 8 * summary.bytes[f"{role}_down"] / parse_link_rate(link.down)
-    delay_s = parse_delay_us(link.delay) / 1e6 if link.delay else 0.0
-    return (up_s + down_s) / node_rounds + 2 * delay_s * exchanges
-
-
-def _count_fixed_samples(config: Config, device: str) -> float:
-    """Return the fixed part of a simulated gradient in samples; assumed if `speeds` has none."""
-    if not config.has_sample_speeds:
-        return FIXED_SAMPLES
-    fixed_s = resolve_gradient_time_s(config.speeds, device, 0)
-    sample_s = resolve_gradient_time_s(config.speeds, device, 1) - fixed_s
-    return fixed_s / sample_s if sample_s else math.inf
+    factors: dict[str, float] = {}
+    round_s = 0.0
+    for process in work.processes:
+        factor = process.estimate_time_factor(sizes)
+        factors |= dict.fromkeys(process.batch_sizes, factor)
+        round_s = max(round_s, factor * process.compute_s + process.other_s)
+    return max(round_s, work.estimate_min_round_s(factors))
 
 
 def _split_speed(config: Config, device: str) -> str:

@@ -17,7 +17,7 @@ from hierfl.cloud.metrics import RoundMetrics, Summary, Worst
 from hierfl.cloud.metrics_file import MetricsFile
 from hierfl.cloud.model_checks import ModelChecks
 from hierfl.cloud.network_account import NetworkAccount
-from hierfl.cloud.pace_advice import advise_on_batch_sizes
+from hierfl.cloud.pace_advice import add_pace_advice
 from hierfl.cloud.privacy_account import RunPrivacyAccount
 from hierfl.cloud.selection import ModelSelection
 from hierfl.cloud.views.base import RoundEvaluated, RunFinished, TrainingStarted, View, Waiting
@@ -79,7 +79,7 @@ class RunWriter:
         read_energy: returns the energy of a simulated run; None: the nodes report their power.
         network: counts the IP bytes; None: the IP bytes are unknown.
         warnings: the warnings about the result; None: a new list, which `view` shows.
-        work_history: the nodes' measured times, for the advice on batch sizes; None: there are none.
+        work_history: the nodes' measured times, for the advice on slow devices; None: unknown.
 
     Attributes:
         privacy_account: counts the privacy budget over all runs; None without noise.
@@ -353,7 +353,7 @@ class RunWriter:
         )
         self._warn_of_late_evaluations(selection, coverage)
         summary = self._add_device_shares(summary, state)
-        summary = self._add_advice(summary, wall, evaluation_wait_s)
+        summary = self._add_advice(summary, state, wall, evaluation_wait_s)
         if worse is not None:
             log.warning("%s", describe_worse_model(worse))
         else:
@@ -392,7 +392,8 @@ class RunWriter:
                 "neither stop the run nor choose its best model"
             )
         if problems:
-            warning = f"{'; '.join(problems)}. {describe_waiting_remedy(self._config)}"
+            remedy = describe_waiting_remedy(self._config, is_evaluation=True)
+            warning = f"{'; '.join(problems)}. {remedy}"
             self._warnings.add(warning, is_shown=True)  # the closing passage follows
 
     def _add_device_shares(self, summary: Summary, state: ParentState) -> Summary:
@@ -400,7 +401,7 @@ class RunWriter:
         shares = compute_device_shares(
             self._config, state.turnout, state.device_samples, state.missed_rounds
         )
-        if warning := describe_unheard_data(self._config, shares):
+        if warning := describe_unheard_data(self._config, shares, state.missed_rounds):
             self._warnings.add(warning, is_shown=True)  # the closing passage follows
         by_device = {name: asdict(share) for name, share in shares.items()}
         return replace(summary, device_shares=by_device or None)
@@ -411,16 +412,16 @@ class RunWriter:
             return None
         return self._read_energy() or None
 
-    def _add_advice(self, summary: Summary, wall_s: float, evaluation_wait_s: float) -> Summary:
-        """Return the summary with the advice on threads, on batch sizes and on a missing metric."""
+    def _add_advice(
+        self, summary: Summary, state: ParentState, wall_s: float, evaluation_wait_s: float
+    ) -> Summary:
+        """Return the summary with the advice on threads, slow devices and a missing metric."""
         config = self._config
         if count_useful_threads(config, self._model.module, self._facts) > 1:
             advice = describe_idle_cores(config, self._out, wall_s, evaluation_wait_s)
             summary = replace(summary, idle_cores=advice)
-        batch_advice = advise_on_batch_sizes(
-            config, self._local_steps, self._work_history, summary, self._device_examples
-        )
-        summary = replace(summary, batch_advice=batch_advice)
+        samples = self._device_examples or state.device_samples
+        summary = add_pace_advice(summary, config, self._local_steps, self._work_history, samples)
         if config.privacy is not None and not summary.figures:
             summary = replace(summary, no_metric=explain_missing_metric(config))
         return summary

@@ -25,7 +25,7 @@ from hierfl.runs.best_evaluation import read_best_evaluation
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage
 from hierfl.runs.metric_keys import NOISE_SUFFIX
 from hierfl.runs.model_choice import ModelChoice
-from hierfl.runs.pace_advice import format_batch_advice
+from hierfl.runs.pace_advice import format_pace_advice
 from hierfl.runs.privacy_records import format_privacy_budget
 from hierfl.runs.result_warnings import WARNING_PREFIX, list_result_warnings
 from hierfl.runs.savings import choose_payload_baseline
@@ -66,7 +66,7 @@ def format_summary_lines(
         "What next?": chain(
             next_steps or _suggest_commands(summary, folder, config, record),
             filter(None, [summary.algorithm_advice]),
-            format_batch_advice(summary.batch_advice),
+            format_pace_advice(summary.late_advice, summary.batch_advice),
         ),
     }
     yield ""

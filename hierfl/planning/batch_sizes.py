@@ -2,8 +2,8 @@
 
 A step waits for the slowest device, so that device gets fewer samples. This adds noise, and the
 faster devices make up for it with more samples, in the time for which they would wait. The result
-is the shortest round whose mean gradient is no noisier than before: the sum of 1 / batch size over
-the devices does not grow.
+is the shortest round whose mean gradient is no noisier than before: the sum of weight² / batch size
+over the devices, which is proportional to the variance of their weighted mean, does not grow.
 
 A run shows each device's time at only one batch size, and a part of that time does not depend on
 the batch. So the two directions are estimated differently. A smaller batch keeps a fixed part, as
@@ -74,21 +74,29 @@ class ProcessWork:
         return {name: math.floor(size) for name, size in fitted.items()}
 
 
-def balance_batch_sizes(processes: Sequence[ProcessWork]) -> dict[str, int]:
+def balance_batch_sizes(
+    processes: Sequence[ProcessWork], weights: Mapping[str, float], samples: Mapping[str, int]
+) -> dict[str, int]:
     """Return each device's batch size for the shortest round that has no more noise than now.
 
+    Args:
+        processes: the work of all devices.
+        weights: each device's weight in the mean gradient.
+        samples: each device's number of samples, which limits its batch.
+
     >>> times = {"fast": 0.02, "usual-0": 0.05, "usual-1": 0.05, "slow": 0.16}
-    >>> balance_batch_sizes([ProcessWork({name: 32}, times[name]) for name in times])
+    >>> processes = [ProcessWork({name: 32}, times[name]) for name in times]
+    >>> balance_batch_sizes(processes, dict.fromkeys(times, 0.25), dict.fromkeys(times, 1000))
     {'fast': 128, 'usual-0': 64, 'usual-1': 64, 'slow': 12}
     """
     best = {name: size for work in processes for name, size in work.batch_sizes.items()}
-    max_noise = _sum_noise(best)
+    max_noise = _sum_noise(best, weights)
     too_short_s = 0.0
     enough_s = max(work.compute_s + work.other_s for work in processes)
     for _ in range(BISECTIONS):
         round_s = (too_short_s + enough_s) / 2
-        sizes = _fit_all_batch_sizes(processes, round_s)
-        if sizes is not None and _sum_noise(sizes) <= max_noise:
+        sizes = _fit_all_batch_sizes(processes, round_s, samples)
+        if sizes is not None and _sum_noise(sizes, weights) <= max_noise:
             best = sizes
             enough_s = round_s
         else:
@@ -96,15 +104,17 @@ def balance_batch_sizes(processes: Sequence[ProcessWork]) -> dict[str, int]:
     return best
 
 
-def _fit_all_batch_sizes(processes: Sequence[ProcessWork], round_s: float) -> dict[str, int] | None:
+def _fit_all_batch_sizes(
+    processes: Sequence[ProcessWork], round_s: float, samples: Mapping[str, int]
+) -> dict[str, int] | None:
     sizes: dict[str, int] = {}
     for work in processes:
         fitted = work.fit_batch_sizes(round_s)
         if fitted is None:
             return None
-        sizes |= fitted
+        sizes |= {name: min(size, samples[name]) for name, size in fitted.items()}
     return sizes
 
 
-def _sum_noise(batch_sizes: Mapping[str, int]) -> float:
-    return math.fsum(1 / size for size in batch_sizes.values())
+def _sum_noise(batch_sizes: Mapping[str, int], weights: Mapping[str, float]) -> float:
+    return math.fsum(weights[name] ** 2 / size for name, size in batch_sizes.items())

@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from hierfl.config import Config
+from hierfl.config import CLOUD, Config
 from hierfl.config.reach import EdgeReach
 
 log = logging.getLogger(__name__)
@@ -88,19 +88,9 @@ class SampleWeights:
             held: the samples that each child holds, if only some of its devices took part in what
                 it reports; None: all did. The median is taken over the held samples.
         """
-        if self.equal:
-            return dict.fromkeys(claimed, 1)
-        if not claimed:
-            return {}
-        limit = times * (
-            self.max_examples or MAX_MEDIAN_MULTIPLE * self._compute_median(held or claimed)
-        )
-        counted = {
-            node_id: min(examples, limit * self.count_devices(node_id))
-            for node_id, examples in claimed.items()
-        }
+        counted = self.compute_weights(claimed, times, held)
         for node_id, examples in counted.items():
-            if examples < claimed[node_id] and node_id not in self._logged:
+            if not self.equal and examples < claimed[node_id] and node_id not in self._logged:
                 self._logged.add(node_id)
                 log.warning(
                     "%s reports %d samples; only %d of them count%s",
@@ -112,6 +102,20 @@ class SampleWeights:
                     else f", {MAX_MEDIAN_MULTIPLE} times the median (data.max_examples)",
                 )
         return counted
+
+    def compute_weights(
+        self, claimed: Mapping[int, int], times: int = 1, held: Mapping[int, int] | None = None
+    ) -> dict[int, int]:
+        """Return the result of `cap_examples`, without logging which children are limited."""
+        if self.equal or not claimed:
+            return dict.fromkeys(claimed, 1)
+        limit = times * (
+            self.max_examples or MAX_MEDIAN_MULTIPLE * self._compute_median(held or claimed)
+        )
+        return {
+            node_id: min(examples, limit * self.count_devices(node_id))
+            for node_id, examples in claimed.items()
+        }
 
     def describe_limit(self, claimed: Mapping[int, int], parent: str) -> list[str]:
         """Return a warning if the default limit changes the children's weights much; else [].
@@ -125,7 +129,7 @@ class SampleWeights:
         """
         if self.equal or self.max_examples:  # the user has chosen the weights
             return []
-        counted = self.cap_examples(claimed)
+        counted = self.compute_weights(claimed)
         limited = [node_id for node_id in claimed if counted[node_id] < claimed[node_id]]
         if not limited:
             return []
@@ -147,3 +151,35 @@ class SampleWeights:
             max(1, examples // self.count_devices(node_id)) for node_id, examples in held.items()
         )
         return per_device[(len(per_device) - 1) // 2]
+
+
+def compute_device_weights(
+    config: Config, samples: Mapping[str, int], is_majority: bool
+) -> dict[str, float]:
+    """Return each device's weight in the cloud's mean; the weights add up to 1.
+
+    Args:
+        config: the run's configuration.
+        samples: the numbers of samples of the devices that take part, by name.
+        is_majority: whether the devices of an edge count equally, whatever their samples.
+    """
+    tree = config.tree
+    examples = dict(samples)
+    weights_below = {name: {name: 1.0} for name in samples}
+    for parent, children in reversed([*tree.children.items()]):  # children before their parents
+        names = dict(enumerate(child for child in children if child in examples))
+        if not names:
+            continue
+        devices = {index: len(weights_below[name]) for index, name in names.items()}
+        limits = SampleWeights(config.weights == "equal", config.data.max_examples, names, devices)
+        counted = limits.compute_weights({index: examples[name] for index, name in names.items()})
+        examples[parent] = sum(counted.values())
+        if is_majority and parent in tree.clusters:
+            counted = dict.fromkeys(counted, 1)
+        total = sum(counted.values())
+        weights_below[parent] = {
+            device: weight * counted[index] / total
+            for index, name in names.items()
+            for device, weight in weights_below[name].items()
+        }
+    return weights_below.get(CLOUD, {})

@@ -11,7 +11,7 @@ from typing import Any
 
 from hierfl.report.run_charts import render_chart_grid, render_runs_chart
 from hierfl.report.sections import format_column_label, render_filled_columns
-from hierfl.report.stragglers import QUORUM_ADVICE, SLOWNESS_CAUSES, STRAGGLER_RATIO
+from hierfl.report.stragglers import SLOWNESS_CAUSES, STRAGGLER_RATIO
 from hierfl.runs.costs import describe_partial_sensors, format_run_energy
 from hierfl.runs.metric_keys import get_line_columns
 from hierfl.runs.results import RunResult
@@ -44,9 +44,8 @@ def render_costs_section(runs: Sequence[RunResult], explained: Collection[Path] 
         prefix = f"{run.label}: " if len(runs) > 1 else ""
         costs = [get_line_columns(row).get("node_costs") for row in run.metrics]
         used = format_run_energy(next(filter(None, reversed(costs)), None))
-        waits_for_all = run.config.quorum.devices == 1
         lines = (
-            "" if run.folder in explained else describe_slowest_device(nodes, waits_for_all),
+            "" if run.folder in explained else describe_slowest_device(nodes),
             used and f"Energy: {used}.",
             *describe_partial_sensors(run.metrics),
         )
@@ -81,12 +80,11 @@ def _aggregate_reports(reports: Sequence[NodeCostMetrics]) -> NodeCostMetrics:
     }
 
 
-def describe_slowest_device(nodes: Mapping[str, NodeCostMetrics], waits_for_all: bool) -> str:
+def describe_slowest_device(nodes: Mapping[str, NodeCostMetrics]) -> str:
     """Describe which device answers slowest, why, and what would help; "" if unknown.
 
     Args:
         nodes: see `summarize_node_costs`.
-        waits_for_all: whether a step needs the ballots of all devices.
     """
     times = {name: cost["answer_s"] for name, cost in nodes.items() if "answer_s" in cost}
     if not times:
@@ -104,9 +102,7 @@ def describe_slowest_device(nodes: Mapping[str, NodeCostMetrics], waits_for_all:
     text += (
         f". It computes for {format_latency(cost['gradient_s'])} in a step, and waits for {cause}."
     )
-    if stands_out and waits_for_all:
-        advice += QUORUM_ADVICE
-    elif times and not stands_out:
+    if times and not stands_out:
         advice += ", for all devices: the others are hardly faster"
     return f"{text} What would help: {advice}."
 

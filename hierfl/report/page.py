@@ -15,6 +15,7 @@ from hierfl.report.chart import CHART_CSS, COLOUR_COUNT, DASH_STYLE_COUNT
 from hierfl.report.costs import render_costs_section, summarize_node_costs
 from hierfl.report.device_shares import render_shares_section
 from hierfl.report.headline import describe_result
+from hierfl.report.pace_advice import render_pace_advice
 from hierfl.report.round_times import RoundTimes, choose_rounds, group_rounds
 from hierfl.report.run_charts import (
     render_main_chart,
@@ -146,6 +147,7 @@ def _render_runs(runs: Sequence[RunResult], below_main_chart: str = "") -> str:
         "Bytes sent": render_traffic_table,
         "Time and participation": render_pace_charts,
         "Whose data the model has learnt from": render_shares_section,
+        "What would shorten the run": render_pace_advice,
         "Timeline of a round": partial(_render_timelines, rounds=rounds),
         "CPU and memory": partial(render_costs_section, explained=explained),
         "Faults": render_faults_table,

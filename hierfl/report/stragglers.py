@@ -32,7 +32,7 @@ SLOWNESS_CAUSES = {
         "fewer programs or nodes on its machine",
     ),
     "shared": ("the gradients of the devices in its process", "fewer devices in a process (hosts)"),
-    "gradient": ("its gradient", "a smaller algorithm.batch_size or model, or a faster CPU"),
+    "gradient": ("its gradient", "a smaller model, or a faster CPU"),
     "link": (
         "its link",
         "a faster link, or an algorithm with local steps between two ballots, such as ef-fedavg",
@@ -45,8 +45,6 @@ FLOWER_ADVICE = {
     "link": "a faster link, or smaller messages",
 }
 """What would help a node of a Flower app or script, where that differs from `SLOWNESS_CAUSES`."""
-
-QUORUM_ADVICE = "; with quorum.devices below 1, the others go on without it"
 
 
 def find_stragglers(times: RoundTimes) -> list[NodeTimes]:
@@ -122,7 +120,7 @@ def _describe_slow_device(
     if not cause:
         text += " It does not report how much of that time it computes."
     elif stands_out or not stragglers:
-        text += _describe_remedy(cause, conditions, config, stands_out and is_slowest)
+        text += _describe_remedy(cause, conditions, config)
     return text
 
 
@@ -224,15 +222,11 @@ def _find_cause(device: NodeTimes, others: Sequence[NodeTimes], conditions: Sequ
     return conditions[0] if conditions else "gradient"
 
 
-def _describe_remedy(
-    cause: str, conditions: Sequence[str], config: Config | None, holds_all_back: bool
-) -> str:
+def _describe_remedy(cause: str, conditions: Sequence[str], config: Config | None) -> str:
     awaited, advice = SLOWNESS_CAUSES[cause]
     text = "" if cause in ("gradient", "link") else f" It waits for {awaited}."
     if cause == "link" and {"crowded", "quota"} & {*conditions}:
         text = " It is also short of CPU time, and waiting for a CPU can look like transfer."
     if config is None or config.app is not None:
         advice = FLOWER_ADVICE.get(cause, advice)
-    elif holds_all_back and config.quorum.devices == 1:
-        advice += QUORUM_ADVICE
     return f"{text} What would help: {advice}."

@@ -106,8 +106,16 @@ def find_unheard_devices(shares: Mapping[str, DeviceShare]) -> list[str]:
     return unheard
 
 
-def describe_unheard_data(config: Config, shares: Mapping[str, DeviceShare]) -> str:
-    """Return the warning that a large part of the data had little say; "" if none is needed."""
+def describe_unheard_data(
+    config: Config, shares: Mapping[str, DeviceShare], missed: Mapping[str, int]
+) -> str:
+    """Return the warning that a large part of the data had little say; "" if none is needed.
+
+    Args:
+        config: the run's configuration.
+        shares: the result of `compute_device_shares`.
+        missed: the number of rounds from which each node was absent.
+    """
     names = find_unheard_devices(shares)
     if not names:
         return ""
@@ -115,17 +123,25 @@ def describe_unheard_data(config: Config, shares: Mapping[str, DeviceShare]) -> 
     data = sum(shares[name].data_share or 0.0 for name in names)
     size = f", with {min(data, 1):.0%} of the data," if data else ""
     ballots = f"only {counted:.0%} of its" if len(names) == 1 else f"at most {counted:.0%} of their"
-    return (
-        f"{join_names(names)}{size} had little say in the model: {ballots} ballots counted. "
-        f"{describe_waiting_remedy(config)}"
-    )
+    remedy = describe_waiting_remedy(config)
+    if any(missed.get(name) for name in names):  # the cloud cannot tell why a device was absent
+        remedy += " If a node was off, train again while it is on."
+    problem = f"{join_names(names)}{size} had little say in the model: {ballots} ballots counted."
+    return f"{problem} {remedy}"
 
 
-def describe_waiting_remedy(config: Config) -> str:
-    """Return a sentence on the keys with which a run waits for the nodes that a quorum has left."""
+def describe_waiting_remedy(config: Config, is_evaluation: bool = False) -> str:
+    """Return a sentence on the keys with which a run waits for the nodes that a quorum has left.
+
+    Args:
+        config: the run's configuration.
+        is_evaluation: whether the nodes' metrics were late, rather than their ballots.
+    """
     quorum = config.quorum
     changes = []
-    if quorum.devices < 1 and quorum.wait_for_slow_devices:
+    if quorum.counts_late_ballots and not is_evaluation:
+        changes.append("remove quorum.late and set quorum.wait_for_slow_devices to true")
+    elif quorum.devices < 1 and (quorum.wait_for_slow_devices or quorum.counts_late_ballots):
         changes.append("raise quorum.step_timeout")
     elif quorum.devices < 1:
         changes.append("set quorum.wait_for_slow_devices to true")

@@ -93,7 +93,7 @@ class NodeRecorder:
         on_power: gets the mean `watts` and their `source` by node, and the phase's seconds.
 
     Attributes:
-        work_history: the nodes' times in the last rounds.
+        work_history: the nodes' times throughout the run.
     """
 
     def __init__(
@@ -165,7 +165,7 @@ class NodeRecorder:
             if power is not None:
                 power_by_node[entry.name] = power
             rows.append(self._make_row(self._phase, entry, seconds, power))
-            self.work_history.add_phase(entry, is_training=self._phase[1] == TRAIN_PHASE)
+            self.work_history.add_phase(self._phase[0], entry, self._phase[1] == TRAIN_PHASE)
         rows.sort(key=lambda row: (NODE_ROLES.index(row.role), row.node))
         self._on_power(power_by_node, seconds)
         return rows

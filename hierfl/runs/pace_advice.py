@@ -1,9 +1,10 @@
-"""Formats a summary's advice on batch sizes, with the lines to paste into the topology."""
+"""Formats a summary's advice on slow devices, with the lines to paste into the topology."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 import yaml
@@ -16,15 +17,38 @@ MAX_PRINTED_KEYS = 40
 """A longer mapping would fill the screen."""
 
 
-def format_batch_advice(advice: Mapping[str, Any] | None) -> Iterator[str]:
-    """Yield the lines for `Summary.batch_advice`; none without advice."""
-    if not advice:
-        return
+def format_pace_advice(late: object, batch: object) -> list[str]:
+    """Return the lines for a summary's `late_advice` or `batch_advice`; [] without advice.
+
+    The lines to paste begin with spaces. Damaged advice is left out.
+    """
+    with suppress(KeyError, TypeError, ValueError):
+        if isinstance(late, Mapping):
+            return [_describe_wait(late), *_format_late_advice(late)]
+        if isinstance(batch, Mapping):
+            return [_describe_wait(batch), *_format_batch_advice(batch)]
+    return []
+
+
+def _describe_wait(advice: Mapping[str, Any]) -> str:
     up_to = "up to " if len(advice["awaited"]) > 1 else ""
-    yield (
+    return (
         f"The other devices waited for {join_names(advice['awaited'])}, whose gradients took "
         f"{up_to}{advice['time_ratio']:g} times as long."
     )
+
+
+def _format_late_advice(advice: Mapping[str, Any]) -> Iterator[str]:
+    yield f"To save about {advice['saved_share']:.0%} of the time, add these keys to the topology:"
+    yield _format_key(advice, "quorum")
+    slowest = advice["awaited"][0] if len(advice["awaited"]) == 1 else "The slowest device"
+    yield (
+        f"{slowest} then votes in about {advice['counted_share']:.0%} of the steps, which can cost "
+        "some accuracy. The result warns if much data has little say."
+    )
+
+
+def _format_batch_advice(advice: Mapping[str, Any]) -> Iterator[str]:
     yield f"To save about {advice['saved_share']:.0%} of the time, set this under `algorithm`:"
     yield _format_key(advice, "batch_size")
     if "speeds" in advice:

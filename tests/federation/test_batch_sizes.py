@@ -11,7 +11,6 @@ from torch.nn.functional import cross_entropy, linear
 from torch.utils.data import DataLoader, TensorDataset
 
 from hierfl import Classification
-from hierfl.runs.pace_advice import format_batch_advice
 from tests.federation.memory_runs import ROUNDS, STEPS, model, run
 from tests.federation.round_times import time_round
 from tests.system import tiny
@@ -123,63 +122,3 @@ def test_the_clock_counts_only_the_samples_that_a_device_has(tmp_path):
         "edges=[{name: a, devices: 4}]",
     )
     assert result.summary["wall_s"] == pytest.approx(ROUNDS * STEPS * 1.25, rel=0.01)
-
-
-FLEET = ("algorithm.batch_size=32", "edges=[{name: east, devices: 4}, {name: west, devices: 2}]")
-ONE_SLOW = "speeds={'*': 23ms + 0.84ms/sample, east-0: 0.4x, east-3: 3.2x}"
-
-
-def paste_advice(result):
-    """Return the printed lines as `--set` options."""
-    lines = format_batch_advice(result.summary["batch_advice"])
-    keys = [line.strip().replace(": ", "=", 1) for line in lines if line.startswith(" ")]
-    return [f"algorithm.{key}" if key.startswith("batch") else key for key in keys]
-
-
-@pytest.mark.some(3)
-@pytest.mark.parametrize(
-    ("sets", "awaited"),
-    [
-        ([ONE_SLOW], ["east-3"]),
-        (["speeds={'*': 50ms, east-3: 160ms}"], ["east-3"]),
-        (["speeds={'*': 1ms/sample, west-*: 3x}"], ["west-0", "west-1"]),
-        ([ONE_SLOW, "links={nodes: {east-0: {delay: 40ms}}}"], ["east-3"]),
-        ([ONE_SLOW, "algorithm.name=hier-fedavg", "algorithm.options.local_steps=3"], ["east-3"]),
-        (["speeds={'*': 1ms/sample}", "hosts={pair: [west-0, west-1]}"], ["west-0", "west-1"]),
-    ],
-)
-def test_the_pasted_advice_saves_what_it_says(tmp_path, sets, awaited):
-    first = run(tmp_path / "first", *FLEET, *sets)
-    advice = first.summary["batch_advice"]
-    assert advice["awaited"] == awaited
-    second = run(tmp_path / "second", *FLEET, *sets, *paste_advice(first))
-    saved_share = 1 - second.summary["wall_s"] / first.summary["wall_s"]
-    assert saved_share == pytest.approx(advice["saved_share"], abs=0.03)
-    assert "batch_advice" not in second.summary
-
-
-@pytest.mark.some(4)
-@pytest.mark.parametrize(
-    "sets",
-    [
-        ["speeds={'*': 50ms}"],
-        ["speeds={'*': 50ms, east-3: 60ms}"],
-        ["speeds={'*': 50ms}", "links={nodes: {east-3: {delay: 40ms}}}"],
-        [ONE_SLOW, "links={nodes: {west-1: {delay: 100ms}}}"],
-        [ONE_SLOW, "links={nodes: {west: {delay: 500ms}}}"],
-        [ONE_SLOW, "links={device: {up: 1kbit}}"],
-        [ONE_SLOW, "algorithm.batch_size=8"],
-        [ONE_SLOW, "quorum.devices=0.5"],
-        [ONE_SLOW, "algorithm.participation=0.5"],
-        [ONE_SLOW, "algorithm.round_time=1s"],
-        ["speeds={'*': 1ms/sample, east-3: 160ms}"],
-    ],
-    ids=" ".join,
-)
-def test_no_advice_where_other_sizes_would_not_shorten_the_run(tmp_path, sets):
-    assert "batch_advice" not in run(tmp_path, *FLEET, *sets).summary
-
-
-def test_a_batch_beyond_a_devices_samples_makes_it_no_slower(tmp_path):
-    sets = ["speeds={'*': 1ms + 1ms/sample}", "algorithm.batch_size={'*': 5000, east-0: 50000}"]
-    assert "batch_advice" not in run(tmp_path, *FLEET, *sets).summary

@@ -72,12 +72,23 @@ def test_unheard_data_get_a_warning_whose_remedy_works(tmp_path, tree):
     summary = rebuild_summary(result.summary, result.folder)
     assert any(warning in line for line in format_summary_lines(summary, result.folder))
     assert "<td>d</td><td>50%</td>" in (result.folder / "report.html").read_text()
-    key = warning.partition("set ")[2].removesuffix(" to true.")
+    key = warning.partition("set ")[2].partition(" to true.")[0]
     followed = run(tmp_path / "second", *OWN_DATA, *TREES[tree], SLOW, f"{key}=true")
     assert not list_share_warnings(followed)
     steps = 4 * ROUNDS * (2 if tree == "region" else 1)
     shares = followed.device_shares.values()
     assert {(share.ballots, share.counted_share) for share in shares} == {(steps, 1)}
+
+
+def test_late_ballots_count_in_the_shares_and_the_warnings_remedy_works(tmp_path):
+    sets = (*OWN_DATA, *ONE_EDGE, "algorithm.edge_steps=8", "speeds={'*': 100ms, d: 350ms}")
+    result = run(tmp_path / "first", *sets, "quorum.late=count")
+    assert result.device_shares["a"].ballots == 8 * ROUNDS
+    assert 2 * ROUNDS <= result.device_shares["d"].ballots <= 3 * ROUNDS
+    (warning,) = list_share_warnings(result)
+    assert warning.endswith("remove quorum.late and set quorum.wait_for_slow_devices to true.")
+    followed = run(tmp_path / "second", *sets, "quorum.wait_for_slow_devices=true")
+    assert followed.device_shares["d"].counted_share == 1
 
 
 def test_a_device_misses_nothing_in_rounds_for_which_it_is_not_sampled(tmp_path):

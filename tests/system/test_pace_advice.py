@@ -1,4 +1,4 @@
-"""Batch sizes by device, and the advice on them, with real processes."""
+"""Batch sizes by device, and the advice on slow devices, with real processes."""
 
 from __future__ import annotations
 
@@ -75,8 +75,19 @@ def find_shortest_round_s(folder: Path) -> float:
 
 
 @needs_linux
-def test_the_pasted_line_shortens_the_run(tmp_path):
-    task = ("--set", f"task={__name__}:PacedTask")
+def test_the_pasted_quorum_shortens_the_run(tmp_path):
+    topology = TOPOLOGY.replace("devices: 3", "devices: 4")
+    options = ("--set", f"task={__name__}:PacedTask", "--set", "algorithm.edge_steps=6")
+    printed = run(tmp_path / "first", topology, *options)
+    (line,) = re.findall(r"quorum: \{.*", printed)
+    assert line in (tmp_path / "first" / "report.html").read_text()
+    run(tmp_path / "second", topology + line, *options)
+    assert find_shortest_round_s(tmp_path / "second") < find_shortest_round_s(tmp_path / "first")
+
+
+@needs_linux
+def test_the_pasted_sizes_shorten_the_run(tmp_path):
+    task = ("--set", f"task={__name__}:PacedTask", "--set", "quorum.wait_for_slow_devices=true")
     printed = run(tmp_path / "first", TOPOLOGY, *task)
     assert "The other devices waited for pi-2," in printed
     (line,) = re.findall(r"batch_size: \{.*", printed)
@@ -87,7 +98,8 @@ def test_the_pasted_line_shortens_the_run(tmp_path):
 @needs_linux
 def test_equal_devices_on_a_busy_machine_get_no_advice(tmp_path):
     printed = run(tmp_path / "run", TOPOLOGY, "--set", f"task={__name__}:CrowdedTask")
-    assert "batch_size" not in printed and "batch_advice" not in summary(tmp_path / "run")
+    assert "To save" not in printed
+    assert not {"batch_advice", "late_advice"} & summary(tmp_path / "run").keys()
     rows = [row for row in read_node_table(tmp_path / "run" / "nodes.csv") if row.role == "device"]
     assert max(rows, key=lambda row: row.compute_s).node == "pi-2"  # by the wall clock
 

@@ -1,37 +1,65 @@
-"""The advice on batch sizes from the times that real processes report."""
+"""The advice on slow devices from the times that real processes report."""
 
 from __future__ import annotations
 
 import random
-from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
-from hierfl.cloud import pace_advice
+from hierfl.cloud import round_work
+from hierfl.cloud.metrics import Summary
+from hierfl.cloud.pace_advice import add_pace_advice
 from hierfl.config import load_config
 from hierfl.config.read import parse_yaml
 from hierfl.link import link_pb2 as pb
 from hierfl.planning.batch_sizes import ProcessWork, balance_batch_sizes
-from hierfl.runs.pace_advice import format_batch_advice
+from hierfl.runs.pace_advice import format_pace_advice
 from hierfl.runs.work_history import WorkHistory
 from tests.effort import cases
 
 ROUNDS, STEPS = 5, 10
 MIXED_S = [0.02, 0.05, 0.05, 0.16]
+EQUAL_S = [0.05] * 4
+WAITING = "quorum.wait_for_slow_devices=true"
 
 
-def advise(step_s, *sets, wall_s=None, link_s=(0.01,) * 4, cpu_share=0.0, **usage):
-    """Return the advice for four devices; each time is for one step."""
+def summarize(
+    rounds_s,
+    *sets,
+    wall_s=None,
+    link_s=(0.01,) * 4,
+    cpu_share=0.0,
+    samples=(1000,) * 4,
+    first_round=1,
+    **usage,
+):
+    """Return the summary for four devices; `rounds_s` has their times for a step in each round."""
     tree = ["edges=[{name: pi, devices: 4}]", f"algorithm={{batch_size: 32, edge_steps: {STEPS}}}"]
     config = load_config(None, [*tree, *sets])
-    wall_s = wall_s or step_s
-    recent = WorkHistory()
-    for name, own, wall, link in zip(config.tree.devices, step_s, wall_s, link_s, strict=False):
-        used = pb.Usage(step_s=own, compute_s=STEPS * wall, cpu_s=STEPS * own * cpu_share, **usage)
-        recent.add_phase(pb.NodeUsage(name=name, usage=used, transfer_s=STEPS * link), True)
-    run_s = ROUNDS * STEPS * max(map(sum, zip(wall_s, link_s, strict=True)))
-    summary = SimpleNamespace(rounds=ROUNDS, wall_s=run_s)
-    return pace_advice.advise_on_batch_sizes(config, 1, recent, summary)
+    names = config.tree.devices
+    history = WorkHistory()
+    run_s = 0.0
+    for round_, step_s in enumerate(rounds_s, start=1):
+        busy_s = wall_s or step_s
+        run_s += STEPS * max(map(sum, zip(busy_s, link_s, strict=True)))
+        for name, own, busy, link in zip(names, step_s, busy_s, link_s, strict=False):
+            cpu_s = STEPS * own * cpu_share
+            used = pb.Usage(step_s=own, compute_s=STEPS * busy, cpu_s=cpu_s, **usage)
+            entry = pb.NodeUsage(name=name, usage=used, transfer_s=STEPS * link)
+            if round_ >= first_round:
+                history.add_phase(round_, entry, True)
+    summary = Summary("", "", 0, 4, 1, len(rounds_s), 0, {}, run_s, 0, "", {}, {}, {}, {})
+    return add_pace_advice(summary, config, 1, history, dict(zip(names, samples, strict=False)))
+
+
+def advise(step_s, *sets, **options):
+    """Return the batch sizes for devices of constant speed, in a run that must wait for all."""
+    return summarize([step_s] * ROUNDS, WAITING, *sets, **options).batch_advice
+
+
+def format_batch_advice(advice):
+    return format_pace_advice(None, advice)
 
 
 def test_the_lines_name_the_slow_device_and_the_sizes():
@@ -70,7 +98,7 @@ def test_equal_devices_get_no_advice_for_a_regions_further_steps():
 
 @pytest.mark.parametrize(("cores", "is_advised"), [(2, False), (4, True)])
 def test_devices_on_one_machine_need_the_cores_for_larger_batches(monkeypatch, cores, is_advised):
-    monkeypatch.setattr(pace_advice, "count_usable_cores", lambda: cores)
+    monkeypatch.setattr(round_work, "count_usable_cores", lambda: cores)
     assert (advise(MIXED_S, cpu_share=1.0) is not None) == is_advised
 
 
@@ -87,11 +115,84 @@ def test_the_sizes_add_neither_noise_nor_time_whatever_part_of_a_gradient_is_fix
             ProcessWork({name: size}, 10 ** rng.uniform(-2, 0), 10 ** rng.uniform(-3, 0))
             for name, size in sizes.items()
         ]
-        advised = balance_batch_sizes(processes)
-        assert sum(1 / advised[name] - 1 / sizes[name] for name in sizes) < 1e-12
+        weights = {name: rng.random() for name in sizes}
+        samples = {name: size + rng.randrange(200) for name, size in sizes.items()}
+        advised = balance_batch_sizes(processes, weights, samples)
+        added = [weights[name] ** 2 * (1 / advised[name] - 1 / sizes[name]) for name in sizes]
+        assert sum(added) < 1e-12
         before_s = max(work.compute_s + work.other_s for work in processes)
         for name, work in zip(sizes, processes, strict=True):
-            assert min(8, sizes[name]) <= advised[name] <= 4 * sizes[name]
+            assert min(8, sizes[name]) <= advised[name] <= min(4 * sizes[name], samples[name])
             for fixed in (0, 0.5, 1):
                 factor = fixed + (1 - fixed) * advised[name] / sizes[name]
                 assert factor * work.compute_s + work.other_s <= before_s + 1e-12
+
+
+def test_late_ballots_are_advised_if_they_save_more():
+    summary = summarize([MIXED_S] * ROUNDS)
+    assert format_pace_advice(summary.late_advice, summary.batch_advice) == [
+        "The other devices waited for pi-3, whose gradients took 3.2 times as long.",
+        "To save about 56% of the time, add these keys to the topology:",
+        "  quorum: {devices: 0.6, late: count}",
+        "pi-3 then votes in about 40% of the steps, which can cost some accuracy. "
+        "The result warns if much data has little say.",
+    ]
+
+
+def test_late_ballots_are_not_advised_if_the_slow_device_has_most_data():
+    assert summarize([MIXED_S] * ROUNDS, samples=(500, 500, 500, 9000)).late_advice is None
+
+
+def test_late_ballots_are_not_advised_if_the_edge_needs_all_devices():
+    tree = "edges=[{name: pi, devices: 4, least: 4}]"
+    assert summarize([MIXED_S] * ROUNDS, tree).late_advice is None
+
+
+def test_sizes_are_not_advised_if_the_weights_are_unknown():
+    assert advise(MIXED_S, samples=()) is None
+
+
+@pytest.mark.parametrize("sets", [[], [WAITING]])
+@pytest.mark.parametrize("rounds", [40, 400])
+@pytest.mark.parametrize("hot_share", [0.2, 0.55, 0.7, 0.9])
+def test_the_promise_holds_for_a_device_that_heats_up(hot_share, rounds, sets):
+    hot_rounds = round(hot_share * rounds)
+    rounds_s = [EQUAL_S] * (rounds - hot_rounds) + [[0.05, 0.05, 0.05, 0.4]] * hot_rounds
+    summary = summarize(rounds_s, *sets)
+    if hot_share < 0.5:
+        assert summary.late_advice is summary.batch_advice is None
+    elif sets:
+        sizes = summary.batch_advice["batch_size"]
+        batches = np.array([sizes.get(f"pi-{number}", sizes["*"]) for number in range(4)])
+        followed_s = STEPS * (np.array(rounds_s) * (28 + batches) / 60 + 0.01).max(axis=1).sum()
+        saved_share = 1 - followed_s / summary.wall_s
+        assert summary.batch_advice["saved_share"] == pytest.approx(saved_share, abs=0.05)
+
+
+def test_a_stall_is_no_saving():
+    stalled = [*[MIXED_S] * 4, [0.02, 0.05, 0.05, 30.0]]
+    summary = summarize(stalled, WAITING)
+    assert summary.late_advice is summary.batch_advice is None
+
+
+def test_no_advice_from_the_last_rounds_of_a_resumed_run():
+    summary = summarize([EQUAL_S] * 30 + [MIXED_S] * 10, first_round=31)
+    assert summary.late_advice is summary.batch_advice is None
+
+
+@pytest.mark.parametrize("samples", [(2000, 2000, 2000, 3000), (40, 4000, 4000, 4000)], ids=str)
+def test_the_sizes_keep_the_variance_of_a_weighted_mean(samples):
+    sizes = advise(MIXED_S, "algorithm.name=ef-lion", samples=samples)["batch_size"]
+    advised = [sizes.get(f"pi-{number}", sizes["*"]) for number in range(4)]
+    rng = np.random.default_rng(0)
+
+    def measure_variance(batches):
+        means = [rng.normal(size=(4000, batch)).mean(axis=1) for batch in batches]
+        return np.average(means, axis=0, weights=samples).var()
+
+    assert advised[3] < 32 and advised[0] <= samples[0]
+    assert measure_variance(advised) < 1.07 * measure_variance([32] * 4)
+
+
+def test_damaged_advice_is_left_out():
+    assert format_pace_advice({"awaited": 3}, None) == format_pace_advice(0.5, {}) == []

@@ -37,7 +37,7 @@ def section(*node_costs: object) -> str:
 def test_the_slowest_device_and_what_it_waits_for(cost: dict[str, Any], said: str) -> None:
     text = section({"nodes": {"a": FAST, "b": {"answer_s": 0.1, **cost}, "c": FAST}})
     assert "The slowest device is b: it answers in 100 ms, the others in 10 ms" in text
-    assert said in text and ("quorum.devices" in text) == bool(cost)
+    assert said in text and "quorum" not in text and "batch_size" not in text
 
 
 def test_brief_heat_is_no_cause_and_equally_fast_devices_are_reported_as_such() -> None:

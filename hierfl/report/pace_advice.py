@@ -1,0 +1,23 @@
+"""Renders a report's section with the summary's advice on slow devices."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from html import escape
+
+from hierfl.runs.pace_advice import format_pace_advice
+from hierfl.runs.results import RunResult
+
+
+def render_pace_advice(runs: Sequence[RunResult]) -> str:
+    """Render the advice of each finished run as HTML; "" if no run has any."""
+    html = ""
+    for run in runs:
+        summary = run.summary or {}
+        lines = format_pace_advice(summary.get("late_advice"), summary.get("batch_advice"))
+        if lines and len(runs) > 1:
+            lines[0] = f"{run.label}: {lines[0]}"
+        for line in lines:
+            tag = "pre" if line.startswith(" ") else "p"
+            html += f"<{tag}>{escape(line.strip())}</{tag}>"
+    return html
