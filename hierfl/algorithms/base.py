@@ -67,6 +67,7 @@ class Settings:
             that some tensors may have none.
         sums_decay: whether `algorithm.decay_rule` is `summed`.
         corrects_regions: whether drift is corrected between regions; see `region_drift`.
+        counts_late_ballots: whether `quorum.late` is `count`; see `EdgeRound.add`.
     """
 
     seed: int = 1
@@ -84,6 +85,7 @@ class Settings:
     largest_only: bool = False
     sums_decay: bool = False
     corrects_regions: bool = False
+    counts_late_ballots: bool = False
 
 
 @dataclass(frozen=True)

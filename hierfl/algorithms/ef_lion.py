@@ -16,6 +16,11 @@ mean_q C_q is the sum of all weighted deltas. This needs constant weights, so an
 all its samples, not by those that took part. If the weights change, because devices have moved or
 nodes are missing, the edges send Q4 of their whole new C_q, and the cloud forms the mean anew.
 
+If late ballots count, a device has a ballot only in some steps. Then u is the sum of the step's
+S_k b_k divided by the number of the round's devices, so a ballot has the same weight in any step.
+And the limit of `clip` holds per step: after n steps without a ballot, it is n + 1 times as high.
+So a device can never send more in a round than if it had a ballot in each step.
+
 The scales S are sent once per round. The Lion step is from Chen et al. 2023 (arXiv 2302.06675). The
 correction is SCAFFOLD's (arXiv 1910.06378), applied between edges, with quantized messages;
 `region_drift` extends it to regions.
@@ -23,7 +28,9 @@ correction is SCAFFOLD's (arXiv 1910.06378), applied between edges, with quantiz
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, ClassVar
 
 import numpy as np
@@ -244,6 +251,8 @@ class EFLionRound(TallyRound):
         super().__init__(algorithm.layout.d, state)
         self._algorithm = algorithm
         self._cluster_size = len(examples)
+        self._examples = examples  # a device that joins during the round changes them
+        self._missed_steps = Counter[int]()  # since each device's last ballot, if late ones count
         self._scales: dict[int, SliceReader] = {}
         self._clipped_scales: dict[int, SliceReader] = {}
         self._median_scales: SliceReader | None = None
@@ -273,7 +282,15 @@ class EFLionRound(TallyRound):
         trusted = aggregation.select_trusted_devices(state, self._cluster_size, d, vectors, at)
         weights = [1 / len(trusted)] * len(trusted)
         self._ballots.clear()
-        return aggregation.combine_vectors(d, weights, [vectors[k] for k in trusted])
+        mean = aggregation.combine_vectors(d, weights, [vectors[k] for k in trusted])
+        if self._algorithm.settings.counts_late_ballots:
+            sampled = at.participants or range(self._cluster_size)
+            voters = [device for device in sampled if self._examples[device]]
+            mean *= np.float32(len(vectors) / len(voters))
+            self._missed_steps.update(voters)
+            for device in vectors:
+                del self._missed_steps[device]
+        return mean
 
     def decide(self, at: Step) -> bytes:
         """Return the packed signs that the devices apply in this step, and update the momentum.
@@ -304,6 +321,8 @@ class EFLionRound(TallyRound):
     def _make_scaled_signs_reader(self, device: int) -> Callable[[slice], np.ndarray]:
         """Return a function that computes S_k b_k for a slice."""
         scales = self._get_clipped_scales(device)
+        if (missed := self._missed_steps[device]) and device in self._scales:
+            scales = partial(_read_with_raised_limit, self._scales[device], scales, missed + 1)
         bits = self._ballots[device]
 
         def vector(block: slice) -> np.ndarray:
@@ -356,3 +375,11 @@ class EFLionRound(TallyRound):
         del control_variate_error
         state["own"] += algorithm.control_variate_codec.decode(delta)
         return super().report(at) + delta
+
+
+def _read_with_raised_limit(
+    scales: SliceReader, clipped: SliceReader, factor: int, block: slice
+) -> np.ndarray:
+    """Return a slice of `scales`, clipped at `factor` times the limit that has given `clipped`."""
+    raised: np.ndarray = np.minimum(scales(block), np.float32(factor) * clipped(block))
+    return raised

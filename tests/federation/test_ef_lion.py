@@ -179,3 +179,32 @@ def test_an_edge_that_missed_a_round_has_the_global_control_variate_again(
     east, west = (clusters[name] for name in ("east", "west"))
     assert missed and east.state["common"].any()
     assert np.array_equal(east.state["common"], west.state["common"])
+
+
+def sum_late_means(magnitude: float, steps_with_ballot: Sequence[int]) -> float:
+    """Return what a fourth device adds to the means of 12 steps, beside three that send 1."""
+    algorithm = EFLion(LAYOUT, Settings(steps=12, counts_late_ballots=True))
+    edge_round = algorithm.edge_round(algorithm.edge_state(), [10] * 4)
+
+    def make_ballot(value: float) -> bytes:
+        vector = np.full(LAYOUT.d, value, np.float32)
+        return algorithm.scales_codec.encode(vector) + signs.pack(vector).tobytes()
+
+    total = 0.0
+    for step in range(1, 13):
+        for device in range(3):
+            edge_round.add(device, make_ballot(1))
+        if step in steps_with_ballot:
+            edge_round.add(3, make_ballot(magnitude))
+        total += edge_round.combine(Step(0, "edge", 1, step, np.float32(0.01))).mean() - 3 / 4
+    return total
+
+
+@pytest.mark.parametrize("steps", [range(1, 13), (3, 6, 9, 12), (12,)])
+def test_a_late_ballot_has_the_weight_of_any_other(steps: Sequence[int]) -> None:
+    assert sum_late_means(2, steps) == pytest.approx(len(steps) * 2 / 4, rel=1e-3)
+
+
+@pytest.mark.parametrize("steps", [range(1, 13), (3, 6, 9, 12), (1, 2, 12), (12,)])
+def test_a_device_gains_no_say_by_delaying_ballots_with_huge_scales(steps: Sequence[int]) -> None:
+    assert sum_late_means(1e6, steps) == pytest.approx(12, rel=1e-3)  # 4 times the median, of 4
