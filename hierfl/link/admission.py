@@ -14,7 +14,12 @@ from urllib.parse import unquote
 import grpc
 import grpc.aio
 
-from hierfl.config.digest import ConfigDigest, describe_digest_difference, describe_model_difference
+from hierfl.config.digest import (
+    LATE_BALLOTS_KEY,
+    ConfigDigest,
+    describe_digest_difference,
+    describe_model_difference,
+)
 from hierfl.config.environment import EnvironmentFingerprint, suggest_difference_fix
 from hierfl.config.kept_settings import DERIVED_KEYS
 from hierfl.config.option_groups import fold_alike
@@ -312,6 +317,9 @@ class AdmissionPolicy:
         """Return the remedy for a child whose configuration differs."""
         ours = ConfigDigest.from_text(self.plan)
         theirs = ConfigDigest.from_text(hello.plan)
+        needs_late_ballots = ours is not None and LATE_BALLOTS_KEY in ours.keys
+        if needs_late_ballots and hello.revision < frames.REVISION_COUNTS_LATE_BALLOTS:
+            return f"upgrade hierfl there to 0.12.0, or remove {LATE_BALLOTS_KEY} on all nodes"
         if not (ours and theirs and {*ours.find_differing_keys(theirs)} <= {*DERIVED_KEYS}):
             return "use the same topology file on all nodes"
         if hello.revision < frames.REVISION_MASKS_SUMMARIES:  # 0.3.0 knows only one of the keys

@@ -39,7 +39,8 @@ PROTOCOL_REVISION = 11
    nodes' states; a repeated reply repeats the usage of the nodes below, which counts once.
    Nodes vote on their weights, say when they leave a vote, and mask the zeros of vectors.
 11: edges and regions report their devices' shares of the ballots and of the data, and how many
-   devices are late for an evaluation.
+   devices are late for an evaluation. An edge that counts late ballots tells a device which of its
+   ballots have counted.
 """
 
 REVISION_FIRST_BY_HASH = 2
@@ -58,6 +59,7 @@ REVISION_ACCEPTS_WARNINGS = 9
 REVISION_KEEPS_APP_STATE = 10
 REVISION_SKIPS_REPEATED_USAGE = 10
 REVISION_WEIGHS_VOTES = 10
+REVISION_COUNTS_LATE_BALLOTS = 11
 REVISION_REPORTS_SHARES = 11
 
 MODEL_HOLDER_FIELDS = ("repeated_model_at", "other_model_at")

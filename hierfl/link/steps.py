@@ -20,7 +20,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol
 
 from hierfl.errors import PayloadError
@@ -244,6 +244,8 @@ class StepExchange:
                 self._transport.suspend(node_id, f"it sent {error}")
                 return
             if outcome is AnswerOutcome.ANSWERED:
+                if isinstance(step, LateBallotWaiter) and not body.abstains:
+                    step.has_ballot = True
                 self._count_answers(step, (node_id,))
             elif outcome is AnswerOutcome.ASK_AGAIN:
                 self._send_request(node_id)
@@ -308,11 +310,22 @@ class StepExchange:
     def _open_step(self) -> QuorumWaiter:
         """Open a step, and send its requests."""
         step = self._waiter = self._start_wait()
-        # A copy, because sending may change the set.
-        for node_id in tuple(step.missing):
+        voters = [*step.missing]  # a copy, because sending may change the set
+        if isinstance(step, LateBallotWaiter):
+            voters.sort(key=partial(self._rank_request, step))
+        for node_id in voters:
             self._send_request(node_id)
         self._roster.usage.clock.set_waiting(self, True)
         return step
+
+    def _rank_request(self, step: LateBallotWaiter, node_id: int) -> tuple[bool, float]:
+        """Return a key that sorts the slowest awaited child first.
+
+        On a shared channel, each request waits for those before it. A fast child has time to spare,
+        and a child that is not awaited has the longest request, with several decisions.
+        """
+        child = self._roster.of(node_id)
+        return not step.is_awaited(node_id), -child.answer_s / max(child.answers, 1)
 
     def _start_wait(self) -> QuorumWaiter:
         """Return the wait for the voters of the step that opens now."""

@@ -215,6 +215,7 @@ class LateBallotWaiter(QuorumWaiter):
 
     Attributes:
         is_last_step: whether the round ends with this step.
+        has_ballot: whether an answer has been a ballot, and no abstention; the caller sets it.
     """
 
     def __init__(
@@ -227,12 +228,24 @@ class LateBallotWaiter(QuorumWaiter):
     ) -> None:
         super().__init__(membership, members, timeout, now)
         self.is_last_step = is_last_step
+        self.has_ballot = False
         self._quorum_at = now  # of the last answer that the quorum has needed
+        self._disconnected: set[int] = set()
+
+    @property
+    def has_quorum(self) -> bool:
+        # Abstentions are often quicker than gradients, and no step can be decided by them alone.
+        awaits_ballot = not (self.has_ballot or self.missing <= self._disconnected)
+        return super().has_quorum and not awaits_ballot
 
     @property
     def grace_ends_at(self) -> float:
         """Until when a ballot for this step is in time; only valid once the step has a quorum."""
         return self._quorum_at + LATE_BALLOT_GRACE * (self._quorum_at - self.started_at)
+
+    def is_awaited(self, node_id: int) -> bool:
+        """Return whether the step waits for a missing device beyond its quorum."""
+        return node_id in self._awaited
 
     def mark_answered(self, node_id: int, now: float) -> None:
         if not self.has_quorum:
@@ -241,6 +254,7 @@ class LateBallotWaiter(QuorumWaiter):
 
     def mark_disconnected(self, node_id: int) -> None:
         self._awaited.discard(node_id)
+        self._disconnected.add(node_id)
 
     def list_late_children(self) -> list[int]:
         """Return the node ids of the devices that have missed the round's last step."""

@@ -117,3 +117,15 @@ def test_a_digest_mismatch_names_the_differing_keys() -> None:
     admission._check_protocol_and_config(
         pb.Hello(name="east", protocol=frames.PROTOCOL_VERSION, plan=ours)
     )
+
+
+def test_a_node_that_cannot_count_late_ballots_is_told_to_upgrade() -> None:
+    ours = compute_config_digest(config("quorum={devices: 0.6, late: count}")).to_text()
+    theirs = compute_config_digest(config("quorum.devices=0.6")).to_text()
+    admission = AdmissionPolicy(ChildRoster(["east"]), ours)
+    hello = pb.Hello(name="east", protocol=frames.PROTOCOL_VERSION, plan=theirs, revision=10)
+    with pytest.raises(AdmissionRefused, match=r"differs in quorum.late\): upgrade hierfl there"):
+        admission._check_protocol_and_config(hello)
+    hello.revision = frames.PROTOCOL_REVISION
+    with pytest.raises(AdmissionRefused, match="use the same topology file"):
+        admission._check_protocol_and_config(hello)
