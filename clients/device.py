@@ -286,7 +286,10 @@ class TrainingDevice(RoundFollower):
             self.round_state = DeviceRoundState()
             self._recovery.note_lost_model()
             return False
-        if start.round == 1:  # if the run starts over, discard the state of later rounds
+        # No edge can tell a device that has missed a whole round which of its ballots have counted.
+        has_unknown_state = self._counts_late_ballots and start.round > self.start.round + 1
+        # If the run starts over, the state is that of later rounds.
+        if start.round == 1 or has_unknown_state:
             self.replica.reset_algorithm_state()
         self._join_placed_cluster(base)
         self._recovery.note_next_round()
@@ -394,7 +397,9 @@ class TrainingDevice(RoundFollower):
         last_step = len(redo.decisions) + 1 if self._has_round_time else self._max_steps
         decisions = redo.decisions
         if self._counts_late_ballots:
-            if not redo.answered_steps:  # the device has left no trace in the round
+            if self._has_begun and not redo.answered_steps:
+                self._restart_round(round_)
+            if not redo.answered_steps or redo.answered_steps == self.round_state.answered_steps:
                 self._recovery.note_answered_steps()
                 return Redone()
             last_step = redo.answered_steps[-1]
@@ -432,6 +437,7 @@ class TrainingDevice(RoundFollower):
         if run != self.run_id:
             self.on_new_run(run)
         super().join_run(run)
+        self._recovery.note_connection()
 
     def finish_run(self) -> None:
         """Mark the run as finished, in the checkpoints and in the privacy ledger."""

@@ -42,6 +42,7 @@ class DeviceRecovery:
         self._replica = replica
         self._location = location
         self._is_in_step = False  # whether the state has the effect of all ballots that were sent
+        self._has_reconnected = False  # since the device's last vote
 
     # -- what must be computed again -------------------------------------------------------------
 
@@ -52,10 +53,16 @@ class DeviceRecovery:
         the others would never catch up if it computed ballots for these steps, too.
         """
         self._is_in_step = True
+        self._has_reconnected = False
+
+    def note_connection(self) -> None:
+        """Note a new connection; the device's last ballot may have been lost with the old one."""
+        self._has_reconnected = True
 
     def note_answered_steps(self) -> None:
         """Note that the edge has named the round's ballots, so the device need not guess them."""
         self._is_in_step = True
+        self._has_reconnected = False
         self.has_gone_back = False
 
     def has_lost_ballot(self, progress: DeviceRoundState) -> bool:
@@ -64,6 +71,8 @@ class DeviceRecovery:
 
     def must_repeat_round(self, progress: DeviceRoundState) -> bool:
         """Return whether the device must repeat its round before it can begin the next one."""
+        if self._has_reconnected and progress.answered_steps:
+            return True  # the edge's request to repeat it says whether the last ballot has counted
         was_only_late = self._is_in_step and not self.has_gone_back
         return progress.voted < self.last_step and not (progress.rests or was_only_late)
 

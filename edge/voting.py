@@ -393,6 +393,7 @@ class VotingRound:
             return
         for child in self._roster:
             if child.asked is not None and child.voter.answered < child.voter.asked:
+                self.journal.answered_steps.setdefault(child.name, []).append(child.voter.asked)
                 self.late_ballots.append(LateBallot(child.name, child.voter.asked, 0))
 
     def _handle_out_of_sync(self, node_id: int, reply: pb.OutOfSync) -> AnswerOutcome:

@@ -175,7 +175,7 @@ class BoardTrainer:
 
     def compute_ballot(self, at: Step) -> tuple[bytes, float] | None:
         """Return the board's ballot and loss; None if its gradient is not finite."""
-        sends_scales = self._config.algorithm.name == "ef-lion" and at.step == 1
+        sends_scales = self._config.algorithm.name == "ef-lion" and at.step == at.first_step
         reply = self._request(MessageKind.STEP, self._make_step_request(at, sends_scales))
         if not reply:
             return None

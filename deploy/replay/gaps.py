@@ -3,7 +3,8 @@
 The records say whose ballots counted. A device's momentum and residuals also depend on the ballots
 that it computed but that did not count, and a fault can add or remove such ballots: a restarted
 device returns to its checkpoint and computes missed ballots afterwards, and a request can be lost
-with its connection. This matters only once that device votes again.
+with its connection. This matters only once that device votes again. If late ballots count, the
+edge tells a device which ballots to keep, so only a device that misses a whole round is in doubt.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ def _iter_returning_devices(
             continue
         for _, voters in sorted(record.voters_by_step.items()):
             missing = {*voters.absent, *voters.late}
-            for name in missing:
+            for name in missing if record.late_ballots is None else ():
                 first_missed.setdefault(name, round_)
             for name in (name for name in voters.examples if name not in missing):
                 last_edge, last_round = last_edges.get(name, (edge, round_))
