@@ -21,7 +21,11 @@ FIRST_LONG_SEED = 10_000
 FIRST_CARD_SEED = 100_000
 """From this seed on, some disks sync slowly, and power cuts must not change the hash."""
 
+FIRST_LATE_SEED = 200_000
+"""From this seed on, some devices are slow, and their late ballots count."""
+
 _KEEP_BEST = {"keep_best": True, "prefer_best": True}
+_LATE_BALLOTS = {"devices": 0.6, "late": "count"}
 
 
 @dataclass(frozen=True)
@@ -61,6 +65,7 @@ class Schedule:
         nights: the number of runs, with `repeat`.
         step_s: the time that a device needs for a ballot.
         sync_s: the time that an fsync takes, by node; none at other nodes.
+        slow_s: the additional time that a device needs for a ballot, by name.
     """
 
     topology: dict[str, Any]
@@ -76,6 +81,7 @@ class Schedule:
     nights: int = 2
     step_s: float = 0.0
     sync_s: dict[str, float] = field(default_factory=dict)
+    slow_s: dict[str, float] = field(default_factory=dict)
 
 
 def make_edge(name: str, devices: int, **keys: Any) -> dict[str, Any]:
@@ -93,6 +99,8 @@ def iter_links(parent: str, node: dict[str, Any]) -> Iterator[tuple[str, str]]:
 
 def draw_schedule(seed: int) -> Schedule:
     """Return the schedule of a seed."""
+    if seed >= FIRST_LATE_SEED:
+        return _draw_late_schedule(seed)
     if seed >= FIRST_CARD_SEED:
         return _draw_card_schedule(seed)
     if seed >= FIRST_LONG_SEED:
@@ -176,6 +184,42 @@ def _draw_card_schedule(seed: int) -> Schedule:
         rounds=5,
         sync_s=sync_s,
     )
+
+
+def _draw_late_schedule(seed: int) -> Schedule:
+    """Return a deployed federation whose late ballots count, and whose faults are all repaired."""
+    draw = random.Random(seed)
+    edges = [make_edge("east", draw.choice([3, 4])), make_edge("west", draw.choice([1, 3]))]
+    # With such small batches, one device's state changes the decisions.
+    name = draw.choice(["ef-lion", "hier-signsgd"])
+    algorithm = {"name": name, "lr": 0.3, "batch_size": 1, "edge_steps": draw.choice([2, 5, 8])}
+    features = [
+        {},
+        {},
+        {"edges": [{"name": "region", "edges": edges, "rounds": 2}]},
+        {"overlap": {"rounds": 1}, "data": {"partition": {"kind": "iid"}}},
+        {"evaluate": _KEEP_BEST},
+        {"algorithm": {**algorithm, "participation": 0.75}},
+        {"algorithm": {**algorithm, "round_time": "3s"}},
+        {"algorithm": {**algorithm, "name": "dc-hier-signsgd"}},
+        {"failover": {"after": 10}},
+    ]
+    topology = {"edges": edges, "algorithm": algorithm, "quorum": _LATE_BALLOTS}
+    topology |= features[seed % len(features)]
+    links = [*iter_links("cloud", topology)]
+    devices = [device for edge in edges for device in edge["devices"]]
+    slow_s = {device: draw.choice([0.3, 0.3, 0.4, 1, 4]) for device in devices}
+    faults = []
+    for _ in range(draw.choice([1, 2, 3])):
+        node, peer = draw.sample(draw.choice(links), 2)
+        kind = draw.choice(["kill", "kill", "power cut", "pause", "cut"])
+        lasts_s = draw.choice([0.5, 3, 15, 40])
+        delay_s = round(draw.uniform(0, 6), 3)
+        faults.append(
+            Fault(kind, node, lasts_s, draw.randint(1, 3), delay_s, peer * (kind == "cut"))
+        )
+    delay_s = draw.choice([0.002, 0.1])
+    return Schedule(topology, faults, seed, delay_s, is_deployed=True, rounds=5, slow_s=slow_s)
 
 
 def _draw_project_keys(draw: random.Random, topology: dict[str, Any]) -> dict[str, Any]:
@@ -307,7 +351,33 @@ def _make_slow_card(slow_node: str, is_cut_everywhere: bool, **algorithm: Any) -
     )
 
 
+def _make_slow_device(*faults: Fault) -> Schedule:
+    """Return a run whose late ballots count; the ballots of e3 are two steps late."""
+    topology = {
+        "edges": [make_edge("east", 3)],
+        "algorithm": {"name": "ef-lion", "lr": 0.3, "batch_size": 1, "edge_steps": 12},
+        "quorum": _LATE_BALLOTS,
+    }
+    return Schedule(
+        topology,
+        [*faults],
+        delay_s=0.002,
+        must_finish=("east", "e1", "e3"),
+        must_vote=("e1", "e2", "e3"),
+        must_replay=True,
+        rounds=5,
+        slow_s={"e1": 1, "e2": 1, "e3": 2.5},
+    )
+
+
 NAMED_SCHEDULES = {
+    "late-ballots": _make_slow_device(),
+    **{
+        f"late-ballots-with-a-kill-of-{node}": _make_slow_device(Fault("kill", node, 1, 1, 5))
+        for node in ("cloud", "east", "e1", "e3")
+    },
+    "slow-device-is-off-at-a-rounds-end": _make_slow_device(Fault("kill", "e3", 6, 1, 8)),
+    "late-ballot-is-lost-on-its-way": _make_slow_device(Fault("cut", "e3", 25, 1, 4, "east")),
     **{
         f"{node}-loses-power-in-a-sync": _make_slow_card(node, False)
         for node in ("cloud", "east", "e1")

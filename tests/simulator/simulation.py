@@ -137,9 +137,10 @@ class Simulator(logging.Handler):
     def _sync_file(self, descriptor: int) -> None:
         self._referees[-1].federation.sync_file(descriptor)
 
-    def _end_vote(self, device: object, ballot: object) -> None:
+    def _end_vote(self, device: Any, ballot: object) -> None:
         self._crash_if_looping()
-        if seconds := self._referees[-1].federation.schedule.step_s:
+        schedule = self._referees[-1].federation.schedule
+        if seconds := schedule.step_s + schedule.slow_s.get(device.start.node, 0):
             SYSTEM.sleep(seconds)
 
     def _crash_if_looping(self) -> None:

@@ -8,7 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulator.schedules import FIRST_CARD_SEED, FIRST_LONG_SEED, NAMED_SCHEDULES
+from tests.simulator.schedules import (
+    FIRST_CARD_SEED,
+    FIRST_LATE_SEED,
+    FIRST_LONG_SEED,
+    NAMED_SCHEDULES,
+)
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the simulator forks")
 
@@ -62,6 +67,13 @@ def test_nodes_recover() -> None:
 @pytest.mark.parametrize("count", [8, pytest.param(200, marks=pytest.mark.schedules)])
 def test_power_cuts_on_slow_cards_keep_the_hash(count: int) -> None:
     assert f"{count} schedules" in simulate(f"{FIRST_CARD_SEED}-{FIRST_CARD_SEED + count - 1}")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("count", [18, pytest.param(300, marks=pytest.mark.schedules)])
+def test_late_ballots_with_faults(count: int) -> None:
+    assert f"{count} schedules" in simulate(f"{FIRST_LATE_SEED}-{FIRST_LATE_SEED + count - 1}")
 
 
 @pytest.mark.slow

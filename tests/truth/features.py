@@ -154,6 +154,7 @@ FEATURES = {
     "participation": make_switch({"algorithm.participation": 0.7}),
     # In one process, the speeds make a round's steps the same on any machine.
     "round_time": make_switch({"algorithm.round_time": "0.2s", "speeds": {"pi-*": "18ms"}}),
+    "late_ballots": make_switch({"quorum.late": "count", "speeds": {"*": "18ms", "pi-3": "30ms"}}),
     "batch_sizes": make_switch({"algorithm.batch_size": {"*": 32, "pi-1": 8, "pi-[3-4]": 20}}),
     "threads": make_switch({"threads": 2}),
     "overlap": make_switch({"overlap.rounds": 1}),

@@ -44,7 +44,7 @@ QUICK_CHOICES = (
     "container=gzip missing=linear balance=on personal=on keep_best=on adapt=on minimums=on "
     "participation=on privacy=secure-sum algorithm=ef-lion batch_sizes=on",
     "task=regression window=on forecast=on standardize=device repeat=on regions=on quorum=on "
-    "round_time=on strategy=on",
+    "round_time=on strategy=on late_ballots=on",
     "task=reconstruction alarms=on partition=unbalanced evaluate_at=cloud overlap=on channel=on",
     "reader=npz encoder=on start_from=on mobility=on selection=on threads=on",
     "privacy=shared-noise balance=on",
