@@ -30,8 +30,15 @@ On one core of a Xeon, the `cnn` has needed 0.7, 1.4, 2.1 and 3.8 times as long 
 and 256 samples.
 """
 
-FLEETS = {"equal": (0.05, 0.05, 0.05, 0.05), "mixed": (0.02, 0.05, 0.05, 0.16)}
+FLEETS = {
+    "equal": (0.05, 0.05, 0.05, 0.05),
+    "mixed": (0.02, 0.05, 0.05, 0.16),
+    "half": (0.05, 0.05, 0.16, 0.16),
+}
 """The seconds for a gradient of `USUAL_BATCH` samples, on each device of an edge."""
+
+LATE_QUORUM = 0.6
+"""`quorum.devices` of the runs whose late ballots count: three of an edge's four devices."""
 
 SPLITS = {
     "dir": "{kind: dirichlet, alpha: 0.3, within: edge}",

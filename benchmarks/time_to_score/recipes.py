@@ -34,6 +34,8 @@ class Recipe(NamedTuple):
         local_steps: each device's gradients for an exchange; only `FLOWER` lets them differ.
         optimizer: `sgd` or `adam` for local steps; "" for a vote at every step.
         momentum: with local steps, the server's momentum.
+        quorum: below 1, a step needs only this share of the devices, and late ballots count. What
+            the run learns then depends on the devices' speeds, too.
     """
 
     algorithm: str
@@ -44,6 +46,12 @@ class Recipe(NamedTuple):
     local_steps: tuple[int, ...] = (1,) * len(DEVICES)
     optimizer: str = ""
     momentum: float = 0.0
+    quorum: float = 1.0
+
+    @property
+    def counts_late_ballots(self) -> bool:
+        """Whether only a real run can tell what the recipe learns, and how long it takes."""
+        return self.quorum < 1
 
     @property
     def is_fedavg(self) -> bool:
@@ -54,7 +62,9 @@ class Recipe(NamedTuple):
     def name(self) -> str:
         """A file name, which recipes share only if they learn the same."""
         family = "fedavg" if self.is_fedavg else self.algorithm
-        return f"{family}-{hashlib.sha256(json.dumps(self[1:]).encode()).hexdigest()[:10]}"
+        if self.counts_late_ballots:
+            family += f"-quorum-{self.quorum:g}"
+        return f"{family}-{hashlib.sha256(json.dumps(self[1:-1]).encode()).hexdigest()[:10]}"
 
     def describe(self) -> str:
         """Return the settings as a short text."""
@@ -66,6 +76,8 @@ class Recipe(NamedTuple):
         if self.optimizer:
             parts.append(f"{_format_by_device(self.local_steps)} steps of {self.optimizer}")
             parts.append(f"momentum {self.momentum:g}")
+        if self.counts_late_ballots:
+            parts.append(f"quorum {self.quorum:g}")
         return ", ".join(parts)
 
 
@@ -100,6 +112,8 @@ def make_config(recipe: Recipe, split: str, seed: int, sets: Sequence[str] = ())
         "data.validation": 0.1,
         "evaluate.every": 1_000_000,  # the benchmark scores the models itself, off the clock
     }
+    if recipe.counts_late_ballots:
+        keys["quorum"] = {"devices": recipe.quorum, "late": "count"}
     if recipe.is_fedavg:
         keys["data.max_examples"] = "unlimited"
         if recipe.momentum:
