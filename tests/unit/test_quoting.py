@@ -247,7 +247,7 @@ def check_report(text):
 def check_prometheus(text):
     """A metric."""
     state = RunState(load_config(None, ["edges=[{name: e, devices: [d]}]"]))
-    state.last_evaluated = SimpleNamespace(figures={text: 0.5})
+    state.last_evaluated = SimpleNamespace(figures={text: 0.5}, missing_devices=0)
     metrics = [*PrometheusExporter.collect(SimpleNamespace(_state=state))]
     page = generate_latest(SimpleNamespace(collect=lambda: metrics)).decode()
     families = {family.name: family for family in text_string_to_metric_families(page)}
