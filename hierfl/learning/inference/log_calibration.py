@@ -12,6 +12,7 @@ from hierfl.learning.inference.alarms import choose_threshold
 from hierfl.learning.inference.anomaly_scorer import MAX_CORRELATED_FEATURES, AnomalyScorer
 from hierfl.learning.inference.recent_past import RecentPast, find_wandering_columns
 from hierfl.learning.models.flat_model import FlatModel
+from hierfl.learning.training.evaluation import choose_modest_batch_size
 from hierfl.learning.training.sample_log import SampleLog, find_latest
 from hierfl.learning.training.tasks import Task
 from hierfl.numerics.buffers import Array
@@ -22,7 +23,7 @@ MIN_LOG_SAMPLES = 120
 LATEST_SHARE = 0.5
 BLOCKS = 12
 FOLDS = 3
-BATCH_SIZE = 512
+MAX_BATCH_SIZE = 512
 
 
 @dataclass(frozen=True)
@@ -106,7 +107,8 @@ class LogCalibrator:
         return scores
 
     def _split(self, inputs: Array) -> tuple[torch.Tensor, ...]:
-        return torch.split(torch.from_numpy(inputs).float().to(self.model.device), BATCH_SIZE)
+        batch_size = choose_modest_batch_size(self.task, MAX_BATCH_SIZE)
+        return torch.split(torch.from_numpy(inputs).float().to(self.model.device), batch_size)
 
 
 def _remove_levels(log: SampleLog, past: RecentPast | None) -> tuple[Array, Array]:

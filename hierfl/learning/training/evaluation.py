@@ -101,12 +101,11 @@ def choose_evaluation_batch_size(batch_size: int) -> int:
     return 4 * batch_size
 
 
-def choose_modest_batch_size(task: Task) -> int:
-    """Return a batch size for applying a task's model that fits the memory of every device."""
+def choose_modest_batch_size(task: Task, limit: int = MIN_EVALUATION_BATCH_SIZE) -> int:
+    """Return a batch size up to `limit` with which every device can apply a task's model."""
     if not hasattr(task, "config"):  # a program can use a task outside of a run
-        return MIN_EVALUATION_BATCH_SIZE
-    smallest = choose_evaluation_batch_size(task.config.algorithm.min_batch_size)
-    return min(MIN_EVALUATION_BATCH_SIZE, smallest)
+        return limit
+    return min(limit, choose_evaluation_batch_size(task.config.algorithm.min_batch_size))
 
 
 def evaluate_model(
