@@ -61,6 +61,17 @@ class RunFiles:
     EARLIER_RESULTS = "earlier"  # with -1, -2, ...: the results before a run started over
 
 
+RUN_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
+"""Matches the name of a run's folder in a state folder."""
+
+NODE_FILE_PATTERN = re.compile(
+    r"(model(\.(new|former|fetched|keeping)[\w-]*)*|(kept|retired)-[\w-]+|earlier-[0-9]+"
+    r"|board|alone|trained|rows|samples|names\.json|refused|privacy\.secret"
+    r"|([0-9a-f]{8}\.)?lock(\.lease)?)(\.part)?"
+)
+"""Matches what follows `NAME.` in the names of a node's files, except for its privacy ledger."""
+
+
 @dataclass(frozen=True)
 class NodeFiles:
     """The paths of a node's state. Each begins with the node's name, so nodes can share a folder.

@@ -8,35 +8,31 @@ the start, so running an interrupted deployment again completes it.
 from __future__ import annotations
 
 import shlex
-import threading
-from collections.abc import Callable, Mapping
-from contextlib import nullcontext
-from pathlib import PurePosixPath
-from typing import Any
+from collections.abc import Callable
 
-import yaml
-
-from hierfl.deploy.ssh.desired_state import (
-    DesiredHostState,
-    HostFileEntry,
-    pack_tar_archive,
-)
+from hierfl.deploy.ssh.claims import claim_paths
+from hierfl.deploy.ssh.desired_state import DesiredHostState
+from hierfl.deploy.ssh.file_sync import FileChanges
 from hierfl.deploy.ssh.host_facts import HostFacts
 from hierfl.deploy.ssh.installation import install_package
 from hierfl.deploy.ssh.journal import MAX_JOURNAL_MIB, build_journal_script
+from hierfl.deploy.ssh.machine_contents import MachineContents
+from hierfl.deploy.ssh.machine_record import MachineRecord, build_record_script
 from hierfl.deploy.ssh.package import InstallPackage
+from hierfl.deploy.ssh.run_change import (
+    build_keeping_script,
+    has_runs_to_move,
+    keep_earlier_run_folder,
+    report_run_change,
+)
 from hierfl.deploy.ssh.scripts import build_script_call
 from hierfl.deploy.ssh.ssh import RemoteShell
-from hierfl.deploy.ssh.units import PI_FIRMWARE_GROUP
+from hierfl.deploy.ssh.units import PI_FIRMWARE_GROUP, SystemdUnit
+from hierfl.deploy.ssh.user_change import iter_chown_commands
 from hierfl.errors import RunFailed
-from hierfl.tls.identity import CA_FILE_STEM
 from hierfl.version import __version__
 
 LineReporter = Callable[[str], None]
-
-LARGE_TRANSFER_BYTES = 32 << 20
-_LARGE_TRANSFERS = threading.Semaphore(2)
-"""Limits the number of large archives, as with an encoder, that are in memory at once."""
 
 
 def apply_desired_state(
@@ -45,46 +41,182 @@ def apply_desired_state(
     report: LineReporter,
     package: InstallPackage | None = None,
 ) -> None:
-    """Bring a host to its desired state over ssh, and restart the affected systemd units.
+    """Bring a single host to its desired state; see `HostUpdate` for the arguments and errors."""
+    update = HostUpdate(remote, desired, report, package)
+    update.install_package()
+    update.replace_files()
+    update.start_units()
+
+
+class HostUpdate:
+    """The three steps that bring a host to its desired state; the constructor checks the host.
+
+    All hosts finish a step before any begins the next. So the nodes run on during a long
+    installation, and no node of the new run meets a node of the old one. Each step raises
+    RunFailed if the host cannot be reached, or a command on it fails.
 
     Args:
         remote: the shell of the host.
         desired: the host's desired state.
         report: called with a line for each change.
         package: the package for the host's venv; used only if `desired.installs_package`.
+        adopts: whether the host's last federation counts as this one, whatever differs.
+
+    Attributes:
+        begins_run: whether the host's cloud gets a new folder, in which it begins a run by itself.
 
     Raises:
-        RunFailed: if the host cannot be reached, or a command on it fails.
+        RunFailed: if the host cannot be reached or cannot take this deployment; it is unchanged.
     """
-    current = HostFacts(remote, desired)
-    package = (
-        package.select_parts(desired.extras, desired.needs_torch)
-        if package and desired.installs_package
-        else None
-    )
-    _check_host(desired, current, report)
-    user = desired.host.user
-    paths = desired.host.paths
-    if desired.units and (not current.has_user or current.lacks_firmware_group):
-        remote.run_as_root(build_script_call("prepare_user.sh", user, paths.state))
-    if desired.units and not current.has_user:
-        report(f"user {user} created")
-    if desired.units and current.lacks_firmware_group:
-        report(f"user {user} added to the group {PI_FIRMWARE_GROUP}, to read the Pi's sensors")
-        # A process gets its groups when it starts.
-        current.unit_fingerprints = dict.fromkeys(current.unit_fingerprints, "")
-    package_to_install = (
-        package
-        if package and current.package_fingerprint != package.compute_fingerprint()
-        else None
-    )
-    if package_to_install:
-        install_package(remote, paths, package_to_install, report)
-    journal = _sync_journal(remote, desired, current, report)
-    files = _sync_files(remote, desired, current, report)
-    started = _restart_changed_units(remote, desired, package, current, report)
-    if not (package_to_install or journal or files or started):
-        report("nothing to change")
+
+    def __init__(
+        self,
+        remote: RemoteShell,
+        desired: DesiredHostState,
+        report: LineReporter,
+        package: InstallPackage | None = None,
+        adopts: bool = False,
+    ) -> None:
+        self._remote = remote
+        self._desired = desired
+        self._report = report
+        self._package = (
+            package.select_parts(desired.extras, desired.needs_torch)
+            if package and desired.installs_package
+            else None
+        )
+        self._current = current = HostFacts(remote, desired)
+        _check_owner(desired, current, adopts, report)
+        _check_host(desired, current, report)
+        further = [entry.path for entry in desired.entries]
+        further += [f"{desired.host.paths.venv}/package", f"{current.runs_folder}/1"]
+        self._contents = contents = MachineContents(
+            remote,
+            desired.state_writers,
+            desired.identity,
+            desired.host,
+            current.owner,
+            further,
+            adopts,
+        )
+        keep_earlier_run_folder(remote, desired, current, contents)
+        self._claimed = claim_paths(remote, desired, current, contents)
+        has_runs = desired.run_folder in contents.listing.paths
+        has_runs |= has_runs_to_move(desired, current, contents)
+        self.begins_run = bool(desired.run_folder) and not has_runs
+        self._stored_record = current.owner.record or MachineRecord()
+        self._has_changed = False
+
+    def install_package(self) -> None:
+        """Record what the host is going to get, create the nodes' user, and install hierfl."""
+        remote, current, host = self._remote, self._current, self._desired.host
+        has_units = bool(self._desired.units)
+        # First, so that an interruption leaves nothing that the record lacks.
+        self._store_record()
+        if has_units and (not current.has_user or current.lacks_firmware_group):
+            remote.run_as_root(build_script_call("prepare_user.sh", host.user, host.paths.state))
+        if has_units and not current.has_user:
+            self._report(f"user {host.user} created")
+        if has_units and current.lacks_firmware_group:
+            self._report(
+                f"user {host.user} added to the group {PI_FIRMWARE_GROUP}, to read the Pi's sensors"
+            )
+            # A process gets its groups when it starts.
+            current.unit_fingerprints = dict.fromkeys(current.unit_fingerprints, "")
+        if self._package and current.package_fingerprint != self._package.compute_fingerprint():
+            install_package(remote, host.paths, self._package, self._report)
+            self._has_changed = True
+
+    def replace_files(self) -> None:
+        """Stop the units that are out of date, and write and remove the files that differ."""
+        desired, current = self._desired, self._current
+        self._sync_journal()
+        changes = FileChanges(desired, current, self._contents, self._claimed)
+        chown_commands = [*iter_chown_commands(desired, self._contents)] if desired.units else []
+        if chown_commands:
+            current.unit_fingerprints = dict.fromkeys(current.unit_fingerprints, "")
+        outdated = [unit for unit in self._list_outdated_units() if self._was_started(unit)]
+        first_commands = [
+            # The empty fingerprint outlasts an interruption.
+            f": > {self._get_fingerprint_path(unit)}\nsystemctl stop {unit.service}"
+            for unit in outdated
+        ]
+        first_commands += chown_commands
+        if has_runs_to_move(desired, current, self._contents):
+            first_commands.append(shlex.join(["mv", "-T", current.runs_folder, desired.run_folder]))
+        elif desired.app_folders and current.runs_folder not in ("", desired.run_folder):
+            first_commands.append(build_keeping_script(desired.host, current.runs_folder))
+        self._has_changed |= changes.carry_out(self._remote, first_commands, self._report)
+        self._contents.forget_paths(changes.removed_paths)
+        self._store_record()
+        report_run_change(desired, current, self._contents, self._report)
+
+    def start_units(self) -> None:
+        """Start the units whose fingerprint has changed since their start, or that are stopped."""
+        desired, host = self._desired, self._desired.host
+        outdated = self._list_outdated_units()
+        if outdated and desired.app_folders:
+            arguments = (host.user, host.paths.data, *desired.app_folders)
+            self._remote.run_as_root(build_script_call("create_app_folders.sh", *arguments))
+        for unit in outdated:
+            fingerprint = desired.compute_fingerprint(unit, self._package)
+            file = self._get_fingerprint_path(unit)
+            arguments = (unit.service, host.user, host.interpreter, fingerprint, file)
+            self._remote.run_as_root(build_script_call("restart_unit.sh", *arguments))
+            self._report(f"{unit.name} {'restarted' if self._was_started(unit) else 'started'}")
+        if not (outdated or self._has_changed):
+            self._report("nothing to change")
+
+    def _store_record(self) -> None:
+        record = self._contents.build_record(is_installed=bool(self._desired.units))
+        if record != self._stored_record:
+            self._remote.run_as_root(build_record_script(record))
+            self._stored_record = record
+
+    def _sync_journal(self) -> None:
+        """Let a Pi keep its journal while it has nodes."""
+        keeps = bool(self._desired.units)
+        if self._current.journal == ("volatile" if keeps else "kept"):
+            self._remote.run_as_root(build_journal_script(keeps))
+            self._has_changed = True
+            self._report(
+                f"the journal is now kept on the card, up to {MAX_JOURNAL_MIB} MiB"
+                if keeps
+                else "the journal has the system's settings again"
+            )
+
+    def _list_outdated_units(self) -> list[SystemdUnit]:
+        return [
+            unit
+            for unit in self._desired.units
+            if self._current.unit_fingerprints.get(unit.name)
+            != self._desired.compute_fingerprint(unit, self._package)
+        ]
+
+    def _was_started(self, unit: SystemdUnit) -> bool:
+        return unit.name in self._current.unit_fingerprints
+
+    def _get_fingerprint_path(self, unit: SystemdUnit) -> str:
+        return f"{self._desired.host.paths.started_units_folder}/{unit.name}"
+
+
+def _check_owner(
+    desired: DesiredHostState, current: HostFacts, adopts: bool, report: LineReporter
+) -> None:
+    """Raise RunFailed if the host has another federation.
+
+    `nodes: []` is the way to free a machine from the nodes of another federation. A federation
+    that has used the machine before the other one may just have kept that line, and is refused.
+    """
+    owner = current.owner
+    was_here = any(results.identity.is_same(desired.identity) for results in owner.federations)
+    if adopts or not (desired.units or was_here):
+        owner.check_config_folder(desired.host)
+    else:
+        owner.check_federation(desired.identity, desired.host, may_rename=True)
+    if owner.installed and not owner.installed.is_same(desired.identity):
+        verb = "adopting" if desired.units else "removing"
+        report(f"{verb} the nodes of another federation, {owner.installed.name}; its runs stay")
 
 
 def _check_host(desired: DesiredHostState, current: HostFacts, report: LineReporter) -> None:
@@ -94,23 +226,6 @@ def _check_host(desired: DesiredHostState, current: HostFacts, report: LineRepor
             f"{desired.host.python} has no hierfl",
             f"It is this host's `python` in hosts.yaml. Without that key, a venv is created in "
             f"{desired.host.paths.venv}.",
-        )
-    if other := current.other_config:
-        raise RunFailed(
-            f"this machine has the units of a deployment in {other}",
-            "A machine can have one deployment. To remove that one, run --apply with "
-            f"`nodes: []` and `paths: {{config: {other}}}` for this host.",
-        )
-    if (
-        desired.units
-        and current.code_folders
-        and (other_name := _find_other_federation(desired, current))
-    ):
-        raise RunFailed(
-            f"this machine has nodes of another federation, {other_name}, which would be replaced",
-            "A machine can have one federation. To remove the other one, run --apply with\n"
-            "`nodes: []` for this host; its runs and data stay. If it is the same one, change\n"
-            "only one of its name, its CA, and its nodes or addresses at a time.",
         )
     absent = [path for path in desired.host_only_keys if path not in current.managed_files]
     if absent:
@@ -130,221 +245,3 @@ def _check_host(desired: DesiredHostState, current: HostFacts, report: LineRepor
             f"{desired.host.python} has hierfl {current.hierfl_version}; "
             f"this machine has {__version__}"
         )
-
-
-def _find_other_federation(desired: DesiredHostState, current: HostFacts) -> str:
-    """Return the name of the federation on the host, if that is another federation; else "".
-
-    Two federations count as different if at least two of these differ: name, CA and nodes.
-    """
-    entries = {entry.path: entry for entry in desired.entries}
-    try:
-        host_topology = yaml.safe_load(current.topology)
-        new_topology = yaml.safe_load(entries[desired.host.paths.topology].content or b"")
-        is_renamed = host_topology["name"] != new_topology["name"]
-        has_other_nodes = _extract_node_layout(host_topology) != _extract_node_layout(new_topology)
-    except (yaml.YAMLError, KeyError, TypeError):  # a missing or damaged topology is replaced
-        return ""
-    ca = entries.get(f"{desired.host.paths.certs}/{CA_FILE_STEM}.crt")
-    has_other_ca = (
-        ca is not None and current.entries.get(ca.path, ca.format_state()) != ca.format_state()
-    )
-    # A single difference is an ordinary change to the same federation.
-    return str(host_topology["name"]) if is_renamed + has_other_nodes + has_other_ca > 1 else ""
-
-
-def _extract_node_layout(parent: Mapping[str, Any]) -> object:
-    """Return the names and addresses of all nodes in a topology, or below one of its edges."""
-    below = [(edge["name"], _extract_node_layout(edge)) for edge in parent.get("edges") or ()]
-    return parent.get("cloud", parent)["address"], parent.get("devices"), below
-
-
-# -- files ----------------------------------------------------------------------------------------
-
-
-def _sync_files(
-    remote: RemoteShell, desired: DesiredHostState, current: HostFacts, report: LineReporter
-) -> bool:
-    """Write files that differ, remove those that are not needed; return whether any changed."""
-    changed_entries = [
-        entry
-        for entry in desired.entries
-        if current.entries.get(entry.path) != entry.format_state()
-    ]
-    wanted_paths = {entry.path for entry in desired.entries} | set(desired.host_only_keys)
-    unwanted_paths = _list_unwanted_paths(desired, current, wanted_paths)
-    obsolete_units = [
-        unit
-        for unit in current.unit_fingerprints
-        if unit not in {unit.name for unit in desired.units}
-    ]
-    files = [entry for entry in changed_entries if entry.content is not None]
-    script = [
-        *_build_chown_commands(desired, current),
-        *_build_run_migration_commands(desired, current),
-        *_build_writing_commands(changed_entries),
-        *_build_unit_removal_commands(desired, obsolete_units),
-        *_build_path_removal_commands(desired, unwanted_paths, wanted_paths),
-    ]
-    if script:
-        is_large = sum(len(entry.content or b"") for entry in files) > LARGE_TRANSFER_BYTES
-        with _LARGE_TRANSFERS if is_large else nullcontext():
-            remote.run_as_root("\n".join(script), pack_tar_archive(files))
-    _report_file_changes(current, changed_entries, obsolete_units, unwanted_paths, report)
-    return bool(script)
-
-
-def _list_unwanted_paths(
-    desired: DesiredHostState, current: HostFacts, wanted_paths: set[str]
-) -> list[str]:
-    """Return the certificates, code and unit files that the host has, but should not have."""
-    unwanted = sorted(
-        path
-        for path in current.managed_files
-        if path not in wanted_paths and not path.startswith(desired.kept_folders)
-    )
-    return unwanted + current.stray_unit_files
-
-
-def _build_writing_commands(entries: list[HostFileEntry]) -> list[str]:
-    """Return the commands that create folders, and unpack the files from standard input."""
-    commands = [  # tar would replace a link, for example to a larger disk, by an empty folder
-        f"install -d -m {entry.mode:o} -o {entry.owner} -g root {shlex.quote(entry.path)}"
-        for entry in entries
-        if entry.content is None
-    ]
-    if any(entry.content is not None for entry in entries):
-        commands.append("tar -xpf - -C /")
-    return commands
-
-
-def _build_unit_removal_commands(desired: DesiredHostState, units: list[str]) -> list[str]:
-    """Return the commands that stop and disable units, and delete their fingerprints."""
-    commands = []
-    for unit in map(shlex.quote, units):  # names of files on the host
-        commands.append(f"systemctl disable --now {unit}.service")
-        commands.append(f"rm {desired.host.paths.started_units_folder}/{unit}")
-    return commands
-
-
-def _build_path_removal_commands(
-    desired: DesiredHostState, unwanted_paths: list[str], wanted_paths: set[str]
-) -> list[str]:
-    """Return the commands that delete paths, and the folders of code that become empty."""
-    commands = [f"rm -d {shlex.quote(path)}" for path in unwanted_paths]
-    # The names of emptied folders may tell of other nodes' data.
-    folders = {str(folder) for path in unwanted_paths for folder in PurePosixPath(path).parents}
-    commands += [
-        f"rmdir --ignore-fail-on-non-empty {shlex.quote(folder)}"
-        for folder in sorted(folders - wanted_paths, reverse=True)
-        if folder.startswith(f"{desired.host.paths.code}/")
-    ]
-    return commands
-
-
-def _report_file_changes(
-    current: HostFacts,
-    changed_entries: list[HostFileEntry],
-    obsolete_units: list[str],
-    removed_paths: list[str],
-    report: LineReporter,
-) -> None:
-    for entry in changed_entries:
-        report(f"{entry.path} {'changed' if entry.path in current.entries else 'created'}")
-    for unit in obsolete_units:
-        report(f"{unit} stopped: it no longer belongs to this host")
-    for path in removed_paths:
-        report(f"{path} removed")
-
-
-def _sync_journal(
-    remote: RemoteShell, desired: DesiredHostState, current: HostFacts, report: LineReporter
-) -> bool:
-    """Let a Pi keep its journal while it has nodes; return whether that was a change."""
-    keeps = bool(desired.units)
-    if current.journal != ("volatile" if keeps else "kept"):
-        return False
-    remote.run_as_root(build_journal_script(keeps))
-    report(
-        f"the journal is now kept on the card, up to {MAX_JOURNAL_MIB} MiB"
-        if keeps
-        else "the journal has the system's settings again"
-    )
-    return True
-
-
-def _create_app_folders(remote: RemoteShell, desired: DesiredHostState) -> None:
-    """Create the working folders of a Flower app's nodes, and the default folder of data."""
-    host = desired.host
-    remote.run_as_root(
-        build_script_call("create_app_folders.sh", host.user, host.paths.data, *desired.app_folders)
-    )
-
-
-def _build_chown_commands(desired: DesiredHostState, current: HostFacts) -> list[str]:
-    """Return the commands that transfer the nodes' files to a changed `user`.
-
-    All units are stopped first and lose their fingerprints, so that they are restarted later. Other
-    files in the state folder, which may be a whole disk, keep their owners.
-    """
-    state = desired.host.paths.state
-    started = desired.host.paths.started_units_folder
-    owner = current.entries.get(state, "").rpartition(" ")[2]
-    if owner in ("", desired.host.user):
-        return []
-    current.unit_fingerprints = dict.fromkeys(current.unit_fingerprints, "")
-    units = map(shlex.quote, current.unit_fingerprints)
-    stop = [f": > {started}/{unit}\nsystemctl stop {unit}.service" for unit in units]
-    paths = desired.host.paths
-    written = [paths.nodes, paths.runs, paths.work, paths.cache]
-    give = [
-        f"if [ -d {folder} ]; then chown -R {desired.host.user} {folder}; fi" for folder in written
-    ]
-    # The caller changes the state folder's own owner afterwards, so an interruption is noticed.
-    return [*stop, *give]
-
-
-def _build_run_migration_commands(desired: DesiredHostState, current: HostFacts) -> list[str]:
-    """Return the commands that move the runs of a topology with `repeat` to their present folder.
-
-    Release 0.1.0 used a new folder whenever the configuration changed.
-    """
-    before = current.runs_folder
-    now = desired.runs_folder
-    if not now or before in ("", now):
-        return []
-    before = shlex.quote(before)
-    return [
-        f"if [ -d {before}/1 ] && [ ! -e {now} ]; then systemctl stop hierfl-cloud.service; "
-        f"mv {before} {now}; fi"
-    ]
-
-
-# -- units ----------------------------------------------------------------------------------------
-
-
-def _restart_changed_units(
-    remote: RemoteShell,
-    desired: DesiredHostState,
-    package: InstallPackage | None,
-    current: HostFacts,
-    report: LineReporter,
-) -> bool:
-    """Restart the units whose fingerprint has changed since their start; return whether any has."""
-    fingerprints = {unit: desired.compute_fingerprint(unit, package) for unit in desired.units}
-    outdated = [
-        unit
-        for unit in desired.units
-        if current.unit_fingerprints.get(unit.name) != fingerprints[unit]
-    ]
-    if outdated and desired.app_folders:
-        _create_app_folders(remote, desired)
-    host = desired.host
-    for unit in outdated:
-        record = f"{host.paths.started_units_folder}/{unit.name}"
-        arguments = (unit.service, host.user, host.interpreter, fingerprints[unit], record)
-        remote.run_as_root(build_script_call("restart_unit.sh", *arguments))
-        report(
-            f"{unit.name} {'restarted' if unit.name in current.unit_fingerprints else 'started'}"
-        )
-    return bool(outdated)

@@ -21,6 +21,8 @@ from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.node_config import drop_foreign_settings
 from hierfl.config.paths import find_model_description, make_path_relative
 from hierfl.config.secrets import drop_cloud_secrets, has_secrets
+from hierfl.config.user_modules import hash_source
+from hierfl.deploy.ssh.federation_identity import FederationIdentity, identify_federation
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.package import InstallPackage
 from hierfl.deploy.ssh.units import (
@@ -29,8 +31,11 @@ from hierfl.deploy.ssh.units import (
     get_unit_file_path,
     list_host_nodes,
     list_host_units,
+    list_state_writers,
     render_unit_file,
 )
+from hierfl.runs.code_record import CodeRecord
+from hierfl.shipping.code_bundle import SETTINGS_SUFFIXES, is_code
 from hierfl.shipping.requirements import TopologyRequirements, needs_torch
 from hierfl.tls.identity import CA_FILE_STEM
 from hierfl.tls.policy import find_revocation_file_in, load_identity
@@ -115,12 +120,21 @@ class DesiredHostState:
         encoder: the files of `data.encoder`; None: they are not on this machine.
         data: the data of the host's nodes that lie among `code`, which only the nodes' user may
             read; an empty folder has None.
+        identity: the federation's identity, if the caller has it already.
 
     Attributes:
         units: the systemd units of the host's nodes.
         entries: the host's files and folders, parents first.
         host_only_keys: paths of keys that are not on this machine and must be on the host.
+        identity: the federation.
+        run_code: the files that belong to a run like its settings, by their paths in the folder of
+            code: the user's modules and settings, and the model of `start_from`.
+        run_folder: the `--out` of the cloud; "": the host has no cloud.
+        settings_run_folder: the `run_folder` of the same settings without any `run_code`.
         runs_folder: the cloud's folder of runs if the topology has `repeat`; else "".
+        state_writers: see `list_state_writers`.
+        state_folders: the folders in `paths.state` to which the host's nodes write.
+        app_name: the name of a Flower app's folder in the folder of code; "": there is no app.
         app_folders: the working folders of a Flower app's nodes, which their user creates.
         installs_package: whether a package is installed into a venv on the host.
         extras: the extras of hierfl that the host's nodes need.
@@ -142,13 +156,19 @@ class DesiredHostState:
         needs: TopologyRequirements | None = None,
         encoder: EncoderFiles | None = None,
         data: Mapping[str, bytes | None] | None = None,
+        identity: FederationIdentity | None = None,
     ) -> None:
         self.host = host
         self.units = list_host_units(config, host)
         paths = host.paths
         self.installs_package = bool(self.units) and host.python is None
-        repeats = config.repeat is not None and CLOUD in host.nodes
-        self.runs_folder = get_cloud_run_folder(config, host) if repeats else ""
+        self.identity = identity or identify_federation(config)
+        self.run_code = CodeRecord({})
+        self.settings_run_folder = get_cloud_run_folder(config, host) if CLOUD in host.nodes else ""
+        self.run_folder = self.settings_run_folder
+        self.runs_folder = self.run_folder if config.repeat is not None else ""
+        self.state_writers = list_state_writers(config, host)
+        self.state_folders = _list_state_folders(config, host)
         self.entries = list[HostFileEntry]()
         self.host_only_keys = list[str]()
         self.extras = needs.extras if needs else ()
@@ -156,6 +176,7 @@ class DesiredHostState:
         self.needs_torch = needs_torch(config, roles, (code or {}).values())
         self.encoder = needs.encoder if needs else None
         self.kept_folders: tuple[str, ...] = ()
+        self.app_name = config.app.path.resolve().name if config.app else ""
         self.app_folders = list[str]()
         if not self.units:
             return
@@ -167,7 +188,11 @@ class DesiredHostState:
         elif self.encoder is not None:
             self.kept_folders = (f"{PurePosixPath(paths.code, self.encoder)}/",)
         files = _collect_code_files(config, host, code, encoder if self.encoder else None)
-        config = _select_host_settings(config, host)
+        if self.run_folder:
+            self.run_code = _hash_run_code(code or {}, files.get(INITIAL_MODEL_FILE))
+        if self.run_code.files:
+            self.run_folder = get_cloud_run_folder(config, host, self.run_code.digest)
+        self._config = config = _select_host_settings(config, host)
         topology = _make_cached_topology_entry(config, host, topologies)
         code_entries = _list_code_entries(host, files, data or {})
         self.entries = [
@@ -177,8 +202,21 @@ class DesiredHostState:
             *certificates,
             *code_entries,
             HostFileEntry(paths.state, 0o750, host.user, None),
-            *_iter_unit_file_entries(config, host, self.units),
+            *self._iter_unit_file_entries(),
         ]
+
+    def use_run_folder(self, folder: str) -> None:
+        """Let the cloud write to another folder."""
+        self.run_folder = folder
+        unit_files = {entry.path: entry for entry in self._iter_unit_file_entries()}
+        self.entries = [unit_files.get(entry.path, entry) for entry in self.entries]
+
+    def _iter_unit_file_entries(self) -> Iterator[HostFileEntry]:
+        """Yield one unit file for each role that the units have."""
+        host = self.host
+        for role in dict.fromkeys(unit.role for unit in self.units):
+            text = render_unit_file(role, self._config, host, host.interpreter, self.run_folder)
+            yield HostFileEntry(get_unit_file_path(role), 0o644, "root", text.encode())
 
     def compute_fingerprint(self, unit: SystemdUnit, package: InstallPackage | None) -> str:
         """Return a hash of what a unit depends on; if it changes, the unit is restarted."""
@@ -237,13 +275,26 @@ def _list_code_entries(
     ]
 
 
-def _iter_unit_file_entries(
-    config: Config, host: InventoryHost, units: list[SystemdUnit]
-) -> Iterator[HostFileEntry]:
-    """Yield one unit file for each role that the units have."""
-    for role in dict.fromkeys(unit.role for unit in units):
-        text = render_unit_file(role, config, host, host.interpreter)
-        yield HostFileEntry(get_unit_file_path(role), 0o644, "root", text.encode())
+def _hash_run_code(code: Mapping[str, bytes], initial_model: bytes | None) -> CodeRecord:
+    """Return `DesiredHostState.run_code`; a changed README, for example, begins no other run."""
+    hashes = {
+        path: hash_source(content)
+        for path, content in code.items()
+        if is_code(path) or path.endswith(SETTINGS_SUFFIXES)
+    }
+    if initial_model is not None:
+        hashes[INITIAL_MODEL_FILE] = hash_source(initial_model)
+    return CodeRecord(hashes)
+
+
+def _list_state_folders(config: Config, host: InventoryHost) -> list[str]:
+    paths = host.paths
+    folders = [paths.runs] if CLOUD in host.nodes else []
+    if list_state_writers(config, host):
+        folders.append(paths.nodes)
+    if host.nodes and config.app is not None:
+        folders += [paths.work, paths.cache]
+    return folders
 
 
 def _select_host_settings(config: Config, host: InventoryHost) -> Config:

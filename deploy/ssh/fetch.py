@@ -30,7 +30,7 @@ from hierfl.runs.descent import Fate, TracedModel
 from hierfl.runs.earlier_results import link_or_copy
 from hierfl.runs.kept_models import mark_as_copy, trace_model_folder
 from hierfl.runs.repeated import find_last_model, find_run_model, list_runs
-from hierfl.units import format_bytes, format_count
+from hierfl.units import format_bytes, format_count, join_names
 
 
 def fetch_results(deployment: Deployment, out: Path) -> None:
@@ -48,6 +48,9 @@ def fetch_results(deployment: Deployment, out: Path) -> None:
     results = DeployedResults(deployment)
     for remote, error in results.errors.items():
         print_host_error(remote, error)
+    if results.unsure_runs:
+        names = escape_unprintable(join_names(results.unsure_runs, 3))
+        print(f"Not fetched, because it is not surely a run of this federation: {names}")
     if not (results.runs or results.node_models):
         raise _explain_missing_results(deployment, out, has_errors=bool(results.errors))
     with open_fetched_folder(out, deployment.config) as fetched:

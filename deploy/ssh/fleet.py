@@ -6,18 +6,17 @@ import shlex
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from hierfl.apps.app import read_topology_app
-from hierfl.code_copy import compute_once
 from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import is_loopback, split_address
 from hierfl.config.boards import list_boards, list_gateways
 from hierfl.config.reach import EdgeReach
-from hierfl.deploy.ssh.apply import apply_desired_state
+from hierfl.deploy.ssh.apply import HostUpdate, LineReporter
 from hierfl.deploy.ssh.deployment import UNKNOWN_ARGUMENTS, Deployment
-from hierfl.deploy.ssh.desired_state import DesiredHostState, EncoderFiles, TopologyFileCache
+from hierfl.deploy.ssh.desired_state import DesiredHostState
+from hierfl.deploy.ssh.federation_state import compute_desired_states, read_encoder_files
 from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost, read_inventory
 from hierfl.deploy.ssh.package import (
@@ -36,13 +35,11 @@ from hierfl.deploy.ssh.systemctl import (
 from hierfl.deploy.ssh.units import (
     SYSTEMD_UNIT_FOLDER,
     list_host_nodes,
-    list_host_units,
 )
 from hierfl.deploy.ssh.versions import HostVersions
 from hierfl.errors import ConfigError
-from hierfl.learning.models.network_files import plan_network_copy
 from hierfl.quoting import escape_unprintable
-from hierfl.shipping.requirements import find_requirements, format_hierfl_requirement
+from hierfl.shipping.requirements import format_hierfl_requirement
 from hierfl.tls.policy import load_revocation_list, refuse_plain_text_exposure
 from hierfl.units import format_bytes, format_count
 
@@ -99,7 +96,7 @@ class HostFleet:
         self.versions_file = file.parent / ".hierfl" / f"{file.stem}-versions.json"
         self._code = code or HostCode(config, hosts, [file, topology])
         self._deployment = Deployment(config, hosts, password, ask_password, arguments)
-        self._hosts = self._compute_desired_states(self._deployment.hosts)
+        self._hosts = compute_desired_states(self._deployment, self._code)
         self._unplaced_nodes = [node for node in config.tree.names if node not in machines]
 
     @property
@@ -112,26 +109,15 @@ class HostFleet:
         """The dependencies of the user's code, for pip."""
         return self._code.bundle.requirements
 
-    def _compute_desired_states(
-        self, hosts: Mapping[RemoteShell, InventoryHost], encoder: EncoderFiles | None = None
-    ) -> dict[RemoteShell, DesiredHostState]:
-        config = self._code.name_common_files(self._config)
-        topologies: TopologyFileCache = {}
-        states = {}
-        for remote, host in hosts.items():
-            roles = {unit.role for unit in list_host_units(config, host)}
-            needs = find_requirements(config, roles, self._code.bundle)
-            data = self._code.data_by_host[host.name]
-            states[remote] = DesiredHostState(
-                config,
-                self._code.point_to_data(host),
-                self._code.files,
-                topologies,
-                needs,
-                encoder,
-                data,
-            )
-        return states
+    @property
+    def code(self) -> HostCode:
+        """The user's code, as it was read for the hosts."""
+        return self._code
+
+    @property
+    def deployment(self) -> Deployment:
+        """The shells of the hosts, which have the password for sudo once it was typed."""
+        return self._deployment
 
     def add_encoder_files(self) -> None:
         """Add the encoder's files to the desired states; only `--apply` may download them."""
@@ -139,17 +125,12 @@ class HostFleet:
         if name is None:
             return
         try:
-            copy = plan_network_copy(name)
+            encoder = read_encoder_files(name)
         except ConfigError as error:  # the hosts may have the network, or reach the hub
             reason = escape_unprintable(f"{error.message}. {error.hint or ''}")
             print(f"The encoder is not copied, so each host must have or download it: {reason}")
             return
-        contents = compute_once(
-            f"encoder {name}",
-            lambda: {path: file.read_bytes() for path, file in copy.files.items()},
-        )
-        hosts = {remote: state.host for remote, state in self._hosts.items()}
-        self._hosts = self._compute_desired_states(hosts, EncoderFiles(copy.name, contents))
+        self._hosts = compute_desired_states(self._deployment, self._code, encoder)
 
     def print_desired_state(
         self, wheel: Path | None, constraints: Path | None, units: bool
@@ -178,8 +159,15 @@ class HostFleet:
         more = "" if units else " --units shows all files and units."
         print(f"Nothing was changed. Add --apply to carry it out.{more}")
 
-    def apply_to_hosts(self, wheel: Path | None, constraints: Path | None) -> None:
-        """Bring each host to its desired state.
+    def apply_to_hosts(
+        self, wheel: Path | None, constraints: Path | None, adopts: bool = False
+    ) -> bool:
+        """Bring each host to its desired state; return whether the cloud begins a first run.
+
+        Args:
+            wheel: the wheel of hierfl; None: the running version.
+            constraints: the constraints file for pip; None: the running version's.
+            adopts: see `HostUpdate`.
 
         Raises:
             RunFailed: if it failed on some hosts.
@@ -189,8 +177,21 @@ class HostFleet:
         self.add_encoder_files()
         self._print_unplaced_nodes()
         self._warn_of_unused_keys()
-        self._run_on_all_hosts(partial(apply_desired_state, package=built))
+        updates: dict[RemoteShell, HostUpdate] = {}
+
+        def install(remote: RemoteShell, _: InventoryHost, report: LineReporter) -> None:
+            updates[remote] = HostUpdate(remote, self._hosts[remote], report, built, adopts)
+            updates[remote].install_package()
+
+        self._deployment.run_on_hosts(
+            install,
+            later_steps=[
+                lambda remote, *_: updates[remote].replace_files(),
+                lambda remote, *_: updates[remote].start_units(),
+            ],
+        )
         self._print_app_folder()
+        return any(update.begins_run for update in updates.values())
 
     def lock_package(
         self, wheel: Path | None = None, constraints: Path | None = None

@@ -8,8 +8,9 @@ with the command that mends it. The module contacts no host itself.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
+from datetime import datetime, tzinfo
 from typing import Any
 
 from hierfl.config import CLOUD
@@ -18,7 +19,7 @@ from hierfl.deploy.ssh.deployment import Deployment
 from hierfl.deploy.ssh.fetched_folder import NODES_FOLDER
 from hierfl.deploy.ssh.lost_models import LostModel, format_start_command, list_lost_models
 from hierfl.deploy.ssh.ssh import RemoteShell
-from hierfl.deploy.ssh.survey import HostSurvey, HubRuns, RunFailure, check_same_federation
+from hierfl.deploy.ssh.survey import HostSurvey, HubRuns, RunFailure
 from hierfl.deploy.ssh.unit_state import KILLED_FOR_MEMORY, UnitState
 from hierfl.deploy.ssh.units import list_host_units
 from hierfl.errors import HierflError, RunFailed
@@ -106,14 +107,15 @@ def judge_federation(
     if health.host_errors:
         health.problems.append(f"{join_names([*health.host_errors])} cannot be asked.")
     surveys = {remote: found for remote, found in answers.items() if isinstance(found, HostSurvey)}
-    hub = surveys.get(deployment.hub) if deployment.hub else None
+    own_surveys = dict(surveys)
     for remote, survey in surveys.items():
         try:
-            if survey.units:
-                check_same_federation(survey.federation, deployment.config)
+            survey.owner.check_federation(deployment.identity, deployment.hosts[remote])
         except RunFailed as error:
-            health.problems.append(f"{remote.name}: {error.message}.\n{error.hint}")
-            hub = None if survey is hub else hub
+            if survey.units:
+                health.problems.append(f"{remote.name}: {error.message}.\n{error.hint}")
+            del own_surveys[remote]
+    hub = own_surveys.get(deployment.hub) if deployment.hub else None
     runs = hub.runs if hub else None
     # The hub knows best, since --set or an edit may have changed the topology on this machine.
     repeats = runs.folders != [runs.outline] if runs and runs.folders else deployment.config.repeat
@@ -124,9 +126,10 @@ def judge_federation(
     if hub and runs:
         _add_runs(health, deployment, runs, hub.now)
         overdue = runs.describe_absent_nodes(hub.now - RECONNECT_GRACE_S)
-        health.problems += _describe_absences(deployment, health.nodes, overdue)
-    health.kept_models = list_lost_models(surveys, runs)
+        health.problems += _describe_absences(deployment, health.nodes, {*overdue}, bool(repeats))
+    health.kept_models = list_lost_models(own_surveys, runs)
     health.problems += _describe_kept_models(deployment, health.kept_models)
+    health.problems = [*map(deployment.fill_in_commands, health.problems)]
     return health
 
 
@@ -173,9 +176,18 @@ def _describe_unit_fault(deployment: Deployment, state: UnitState, may_exit: boo
 
 
 def _describe_absences(
-    deployment: Deployment, nodes: list[NodeHealth], overdue: Container[str]
+    deployment: Deployment, nodes: list[NodeHealth], overdue: set[str], repeats: bool
 ) -> Iterator[str]:
     """Yield a problem for the overdue nodes whose absence no other problem explains."""
+    exited = [
+        node.name
+        for node in nodes
+        if node.state and node.state.condition == "done" and not overdue.isdisjoint(node.absences)
+    ]
+    # With `repeat`, such a node counts as stopped.
+    if exited and not repeats:
+        start = deployment.format_command("start")
+        yield f"{join_names(exited)}: exited, although the run is not finished.\nStart: {start}"
     absences = {
         name: absence
         for node in nodes
@@ -205,7 +217,7 @@ def _add_runs(health: FederationHealth, deployment: Deployment, runs: HubRuns, n
         last = runs.folders[-1]
         health.run = {**(status or {}), "number": runs.get_number(last), "state": _get_state(runs)}
         health.warnings = list_result_warnings(last, read_summary_or_empty(last) or None)
-    health.next_run = _describe_next_run(deployment, pause, is_cloud_up)
+    health.next_run = _describe_next_run(deployment, pause, is_cloud_up, runs.zone)
     # The problem of a failed unit has the cause already, from the journal.
     if failure and not failure.is_overcome and not (cloud and cloud.cause):
         health.problems.append(_describe_run_failure(deployment, failure))
@@ -252,14 +264,16 @@ def _describe_run_failure(deployment: Deployment, failure: RunFailure) -> str:
 
 
 def _describe_next_run(
-    deployment: Deployment, pause: Mapping[str, Any] | None, is_cloud_up: bool
+    deployment: Deployment, pause: Mapping[str, Any] | None, is_cloud_up: bool, zone: tzinfo
 ) -> str | None:
     """Return what a pausing cloud waits for, or else a running cloud's schedule, or None."""
     if pause and pause.get("awaited"):
         awaited: list[str] = pause["awaited"]
         return awaited[0]
     if is_cloud_up and (repeat := deployment.config.repeat):
-        return _describe_schedule(repeat)
+        is_other_zone = datetime.now(zone).utcoffset() != datetime.now().astimezone().utcoffset()
+        clock = " by the hub's clock" if repeat.at and is_other_zone else ""
+        return _describe_schedule(repeat) + clock
     return None
 
 
@@ -301,7 +315,8 @@ def _describe_kept_models(deployment: Deployment, kept: list[LostModel]) -> Iter
             copies_by_model[copy.model].append(copy)
     for model, copies in copies_by_model.items():
         hosts = join_names([*dict.fromkeys(copy.host for copy in copies)])
-        start = format_start_command(deployment, f"results/{NODES_FOLDER}/{copies[0].fetched_as}")
+        fetched = deployment.choose_fetch_folder() / NODES_FOLDER / copies[0].fetched_as
+        start = format_start_command(deployment, fetched)
         yield (
             f"The hub does not go on from {model}, which is on {hosts} as {copies[0].folder}.\n"
             f"Go on from it: {deployment.format_fetch_command()}\n"

@@ -3,26 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from pathlib import PurePosixPath
 
 from hierfl.deploy.ssh import journal
 from hierfl.deploy.ssh.desired_state import (
     FOLDER_HASH,
     DesiredHostState,
+    HostFileEntry,
 )
 from hierfl.deploy.ssh.host_risks import build_risk_script, read_host_risks
+from hierfl.deploy.ssh.machine_owner import MachineOwner, list_owner_arguments
 from hierfl.deploy.ssh.scripts import build_script_call, group_lines
 from hierfl.deploy.ssh.ssh import RemoteShell
-from hierfl.deploy.ssh.units import (
-    UNIT_ROLES,
-    get_unit_file_path,
-)
 
 
 class HostFacts:
     """The current state of a host, which the constructor reads with one ssh command.
 
     Attributes:
+        owner: whose federation the host has.
         risks: the host's settings that can slow a run down, or lose its results.
         has_user: whether the nodes' user exists.
         lacks_firmware_group: whether the host is a Raspberry Pi whose sensors the user cannot read.
@@ -35,11 +33,10 @@ class HostFacts:
             empty folders in the folder of code.
         stray_unit_files: unit files that should not exist.
         code_folders: the folders of code of the units on the host.
-        other_config: the `paths.config` of units that are not this deployment's; None: none.
-        topology: the text of the host's topology; "": it has none.
         runs_folder: the run folder of the cloud's unit; "": there is none.
         unit_fingerprints: unit -> the fingerprint with which it was started; "" if the unit was
             stopped or has failed permanently.
+        exited_units: the units whose node has exited at the end of a run.
 
     Raises:
         RunFailed: if the host cannot be reached.
@@ -47,7 +44,7 @@ class HostFacts:
 
     def __init__(self, remote: RemoteShell, desired: DesiredHostState) -> None:
         state = desired.host.paths.state
-        output = remote.run_as_root(build_risk_script(state) + _build_inspection_script(desired))
+        output = remote.read_output(build_risk_script(state) + _build_inspection_script(desired))
         self.risks = read_host_risks(output, state, "Set `paths.state` to a folder on a disk.")
         lines_by_kind = group_lines(output)
         self.has_user = "user" in lines_by_kind
@@ -56,25 +53,25 @@ class HostFacts:
         self.journal = "".join(lines_by_kind["journal"])
         self.hierfl_version = "".join(lines_by_kind["python"])
         self.package_fingerprint = "".join(lines_by_kind["package"])
-        self.topology = "\n".join(lines_by_kind["topology"])
-        self.runs_folder = "".join(lines_by_kind["runs"])
+        self.owner = MachineOwner.from_lines(lines_by_kind)
+        self.runs_folder = self.owner.runs_folder
         self.managed_files = lines_by_kind["held"]
         wanted = {entry.path for entry in desired.entries}
-        self.stray_unit_files = [file for file in lines_by_kind["unit_file"] if file not in wanted]
-        self.code_folders = {*lines_by_kind["code"]}
-        others = self.code_folders - {desired.host.paths.code}
-        self.other_config = PurePosixPath(min(others)).parent if others else None
+        self.stray_unit_files = [file for file in self.owner.unit_files if file not in wanted]
+        self.code_folders = {f"{self.owner.config}/code" for _ in self.owner.unit_files}
         hashes = _index_by_last_word(lines_by_kind["hash"])
         modes = _index_by_last_word(lines_by_kind["entry"])
         self.entries = {
             path: f"{hashes.get(path, FOLDER_HASH)} {mode}" for path, mode in modes.items()
         }
         self.unit_fingerprints = _index_by_last_word(lines_by_kind["started"])
-        self.unit_fingerprints |= {
-            unit: ""
-            for unit, code in _index_by_last_word(lines_by_kind["ended"]).items()
-            if code != "0"
-        }
+        exit_codes = _index_by_last_word(lines_by_kind["ended"])
+        self.unit_fingerprints |= {unit: "" for unit, code in exit_codes.items() if code != "0"}
+        self.exited_units = {unit for unit, code in exit_codes.items() if code == "0"}
+
+    def has_content(self, entry: HostFileEntry) -> bool:
+        """Return whether the host has a desired file's content, with whatever mode and owner."""
+        return self.entries.get(entry.path, "").split()[:1] == entry.format_state().split()[:1]
 
 
 def _index_by_last_word(lines: Iterable[str]) -> dict[str, str]:
@@ -87,11 +84,10 @@ def _build_inspection_script(desired: DesiredHostState) -> str:
     host = desired.host
     return build_script_call(
         "inspect_host.sh",
+        *list_owner_arguments(host),
         host.user,
         host.python or "",
         host.paths.venv,
-        host.paths.config,
-        " ".join(map(get_unit_file_path, UNIT_ROLES)),
         journal.SETTINGS_FILE,
         journal.PI_VOLATILE_FILE,
         *(entry.path for entry in desired.entries),

@@ -121,6 +121,11 @@ class HostPaths(ConfigSection):
         return f"{self.config}/started"
 
     @property
+    def package_constraints_file(self) -> str:
+        """The constraints of the installed package, which an interrupted installation has too."""
+        return f"{self.venv}/package/constraints.txt"
+
+    @property
     def package_stamp_file(self) -> str:
         """The file with the fingerprint of the installed package."""
         return f"{self.venv}/installed"

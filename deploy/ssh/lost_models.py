@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
+from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.deploy.ssh.deployment import Deployment
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.survey import HostSurvey, HubRuns
@@ -63,6 +65,8 @@ def list_lost_models(
     return lost
 
 
-def format_start_command(deployment: Deployment, start: object) -> str:
+def format_start_command(deployment: Deployment, start: Path) -> str:
     """Return the command that lets the hub go on from a fetched model."""
-    return deployment.format_command("", "--apply", "--set", f"start_from={start}")
+    # The value is read as YAML, and then as a path in which ~ stands for a home.
+    value = format_inline_value((start.absolute() if str(start)[0] == "~" else start).as_posix())
+    return deployment.format_command("", "--apply", "--set", f"start_from={value}")

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import tarfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path, PurePosixPath
 from tempfile import TemporaryFile
 from typing import IO
 
-from hierfl.config import CLOUD, Config
-from hierfl.deploy.ssh.inventory import InventoryHost
+from hierfl.deploy.ssh.host_listing import encode_paths
 from hierfl.deploy.ssh.scripts import build_script_call
 from hierfl.deploy.ssh.sent_paths import is_inside_folder
 from hierfl.deploy.ssh.ssh import RemoteShell
-from hierfl.deploy.ssh.survey import check_same_federation, parse_federation_name
-from hierfl.deploy.ssh.units import get_cloud_run_folder, get_unit_file_path
 from hierfl.errors import RunFailed
 
 
@@ -40,34 +38,28 @@ class RemoteFolder:
 
 
 def list_remote_results(
-    remote: RemoteShell, host: InventoryHost, config: Config
+    remote: RemoteShell, runs: Sequence[str], models: Sequence[str], work: str, app_name: str
 ) -> list[RemoteFolder]:
-    """Return a host's runs, oldest first, its ServerApp's folder and its nodes' models.
+    """Return the files in some folders of a host, with an entry for each of repeated runs.
 
     Checkpoints, the page's token, hidden files and links are left out, and so is an app's `data`.
 
+    Args:
+        remote: the host's shell.
+        runs: the cloud's run folders.
+        models: the nodes' model folders.
+        work: the working folder of a ServerApp; "": there is none.
+        app_name: the name of the link to the app in `work`.
+
     Raises:
-        RunFailed: if the host cannot be reached, or has another federation.
+        RunFailed: if the host cannot be reached.
     """
-    paths = host.paths
-    script = build_script_call(
-        "list_results.sh",
-        paths.config,
-        paths.nodes,
-        get_unit_file_path("cloud"),
-        get_cloud_run_folder(config, host) if CLOUD in host.nodes else "",
-        f"{paths.runs}/{config.name}",
-        f"{paths.work}/{CLOUD}" if config.app else "",
-        config.app.path.resolve().name if config.app else "",
-    )
-    output = bytearray()
-    remote.run_as_root(script, sink=output.extend, on_retry=lambda _: output.clear())
+    pairs = [*(("runs", folder) for folder in runs), *(("model", folder) for folder in models)]
+    script = build_script_call("list_results.sh", work, app_name, *chain.from_iterable(pairs))
     folders: list[RemoteFolder] = []
-    for record in output.decode(errors="surrogateescape").split("\0")[:-1]:
+    for record in remote.read_output(script).split("\0")[:-1]:
         kind, _, rest = record.partition(" ")
-        if kind == "federation":
-            check_same_federation(parse_federation_name([rest]), config)
-        elif kind == "file":
+        if kind == "file":
             size, time, name = rest.split(" ", 2)
             if is_inside_folder(name):
                 folders[-1].stamps[name] = f"{size} {time}"
@@ -93,7 +85,7 @@ def download_files(
         OSError: if this machine's disk is full.
     """
     by_member = {str(path.relative_to("/")): writer for path, writer in writers.items()}
-    names = "".join(f"{name}\0" for name in by_member).encode(errors="surrogateescape")
+    names = encode_paths(by_member)
     # With the code 1, tar says that a file has grown meanwhile, as the metrics of a run do.
     # Such a file has another stamp by now, so the next fetch copies it again.
     script = "tar --null --hard-dereference -C / -T - -cf - || [ $? = 1 ]"

@@ -201,6 +201,11 @@ class RemoteShell:
         """Whether `close` was called."""
         return self._is_closed.is_set()
 
+    @property
+    def accepted_password(self) -> str:
+        """The password, unless sudo has refused it."""
+        return "" if self.password == self._refused_password else self.password
+
     def __str__(self) -> str:
         return shlex.join(["ssh", *self._arguments])
 
@@ -269,6 +274,16 @@ class RemoteShell:
                 raise error
             if on_retry is not None:
                 on_retry(error)
+
+    def read_output(self, script: str, data: bytes = b"") -> str:
+        """Return the output, of any length, of a script that changes nothing and can be repeated.
+
+        Raises:
+            RunFailed: see `run_as_root`.
+        """
+        output = bytearray()
+        self.run_as_root(script, data, output.extend, lambda _: output.clear())
+        return output.decode(errors="surrogateescape")
 
     def _note_refusal(self, code: int, message: str) -> RunFailed:
         """Return the error for a script that has not become root; remember a refused password."""

@@ -47,7 +47,7 @@ def format_health(health: FederationHealth) -> Iterator[str]:
     """Yield the verdict with the problems, the facts about runs, and a line for each node."""
     yield f"{health.name} needs you:" if health.problems else f"{health.name} is well."
     for problem in health.problems:
-        first, *others = problem.splitlines()
+        first, *others = problem.split("\n")
         yield f"- {first}"
         yield from (f"  {line}" for line in others)
     if facts := [*_list_facts(health)]:
@@ -74,7 +74,8 @@ def _list_facts(health: FederationHealth) -> Iterator[tuple[str, str]]:
         yield "model in use", "none yet"
     if failure := health.last_failure:
         run = "" if failure.run is None else f"run {failure.run}, "
-        yield "last failure", f"{run}{format_time(failure.time)}: {failure.cause.splitlines()[0]}"
+        cause = failure.cause.partition("\n")[0]
+        yield "last failure", f"{run}{format_time(failure.time)}: {cause}"
     if health.next_run:
         yield "next run", health.next_run
     for model in dict.fromkeys(kept.model for kept in health.kept_models if kept.is_awaited):

@@ -14,15 +14,16 @@ import re
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from datetime import tzinfo
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-import yaml
-
-from hierfl.config import Config
 from hierfl.deploy.ssh.deployment import Deployment
-from hierfl.deploy.ssh.inventory import InventoryHost
+from hierfl.deploy.ssh.federation_identity import FederationIdentity
+from hierfl.deploy.ssh.hub_times import convert_times, parse_zone
+from hierfl.deploy.ssh.inventory import HostPaths, InventoryHost
+from hierfl.deploy.ssh.machine_owner import MachineOwner, list_owner_arguments
 from hierfl.deploy.ssh.scripts import build_script_call, group_lines
 from hierfl.deploy.ssh.ssh import LineSplitter, RemoteShell
 from hierfl.deploy.ssh.unit_state import UnitState
@@ -34,7 +35,6 @@ from hierfl.deploy.ssh.units import (
 )
 from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
-from hierfl.quoting import format_shell_command
 from hierfl.runs.failure import read_failure
 from hierfl.runs.repeated import find_last_model, find_run_model, list_runs
 from hierfl.runs.status import describe_absent_nodes, parse_status
@@ -84,12 +84,14 @@ class HubRuns:
             run whose model is in use, and the last run that has failed.
         locked: the folders in the outline whose run a process of the cloud is working on.
         changed_at: when a file in one of the runs was last created or deleted; 0: there is no run.
+        zone: the hub's time zone.
     """
 
     path: str
     outline: Path
     locked: frozenset[Path]
     changed_at: float
+    zone: tzinfo
 
     @property
     def folders(self) -> list[Path]:
@@ -136,13 +138,22 @@ class HubRuns:
 
     def read_status(self) -> dict[str, Any] | None:
         """Return the last run's status.json; None if there is none yet."""
-        return parse_status(self.folders[-1] / RunFiles.STATUS) if self.folders else None
+        return self._parse_status(self.folders[-1] / RunFiles.STATUS) if self.folders else None
 
     def read_pause(self) -> dict[str, Any] | None:
         """Return the status that the cloud writes while it waits for the next run, or None."""
-        pauses = (parse_status(run / RunFiles.PAUSE) for run in reversed(self.folders[-2:]))
+        pauses = (self._parse_status(run / RunFiles.PAUSE) for run in reversed(self.folders[-2:]))
         # A killed cloud leaves the file behind.
         return None if self.locked else next(filter(None, pauses), None)
+
+    def _parse_status(self, file: Path) -> dict[str, Any] | None:
+        status = parse_status(file)
+        if status and "awaited" in status:
+            written = float(status["written"])
+            status["awaited"] = [
+                convert_times(line, self.zone, written) for line in status["awaited"]
+            ]
+        return status
 
     def describe_absent_nodes(self, missing_before: float = math.inf) -> dict[str, str]:
         """Return `hierfl.runs.status.describe_absent_nodes` for the last run and its pause."""
@@ -177,7 +188,7 @@ class HostSurvey:
 
     Attributes:
         now: the host's clock, in seconds since 1970.
-        federation: the name in the host's installed topology; "": it has none.
+        owner: whose federation the host has.
         units: the state of each unit that was asked for.
         models: the content of each node's model.json, by the name of its model folder.
         start_model: the content of model.json of the model that `start_from` has brought to the
@@ -186,11 +197,22 @@ class HostSurvey:
     """
 
     now: float
-    federation: str
+    owner: MachineOwner
     units: dict[SystemdUnit, UnitState]
     models: dict[str, dict[str, Any]]
     start_model: dict[str, Any]
     runs: HubRuns | None
+
+    def drop_foreign_results(self, identity: FederationIdentity, paths: HostPaths) -> HostSurvey:
+        """Return the survey without the models and runs that the record gives to others."""
+        foreign = self.owner.list_foreign_paths(identity)
+        models = {
+            folder: description
+            for folder, description in self.models.items()
+            if f"{paths.nodes}/{folder.rpartition('.')[0]}" not in foreign
+        }
+        runs = None if self.runs is None or self.runs.path in foreign else self.runs
+        return replace(self, models=models, runs=runs)
 
 
 def survey_host(
@@ -199,6 +221,7 @@ def survey_host(
     units: Sequence[SystemdUnit],
     runs: str = "",
     outline: Path | None = None,
+    follows_unit: bool = True,
 ) -> HostSurvey:
     """Ask a host for the state of its deployment.
 
@@ -208,15 +231,16 @@ def survey_host(
         units: the units to ask for.
         runs: the cloud's run folder, in case its unit names none; "": the host has no cloud.
         outline: with `runs`, a local folder for the outline of the runs, whose content is replaced.
+        follows_unit: whether the run folder of the cloud's unit takes the place of `runs`.
 
     Raises:
         RunFailed: if the host cannot be reached, or its answer is incomplete.
     """
     names = (*_PROGRESS_FILES, *_RESULT_FILES)
-    script = _build_script(host, units, host.paths.nodes, runs, names, _EMPTY_FILES, 0)
-    output = bytearray()
-    remote.run_as_root(script, sink=output.extend, on_retry=lambda _: output.clear())
-    return _parse_survey(output.decode(errors="replace"), units, outline)
+    script = _build_script(
+        host, units, host.paths.nodes, runs, names, _EMPTY_FILES, 0, follows_unit
+    )
+    return _parse_survey(remote.read_output(script), units, outline)
 
 
 def survey_deployment(
@@ -226,7 +250,8 @@ def survey_deployment(
 
     def survey(remote: RemoteShell, host: InventoryHost) -> HostSurvey:
         runs = get_cloud_run_folder(deployment.config, host) if remote is deployment.hub else ""
-        return survey_host(remote, host, list_host_units(deployment.config, host), runs, outline)
+        found = survey_host(remote, host, list_host_units(deployment.config, host), runs, outline)
+        return found.drop_foreign_results(deployment.identity, host.paths)
 
     return deployment.query_hosts(survey)
 
@@ -265,23 +290,6 @@ class _WatchEnded(Exception):
     """Ends the ssh command of `watch_hub`."""
 
 
-def parse_federation_name(lines: Sequence[str]) -> str:
-    """Return the name that `print_federation` of deployed.sh has printed; "" without one."""
-    with suppress(yaml.YAMLError, IndexError):
-        return str(yaml.safe_load(lines[0]))
-    return ""
-
-
-def check_same_federation(installed_name: str, config: Config) -> None:
-    """Raise RunFailed if a host has the topology of another federation; "" is none."""
-    if installed_name not in ("", config.name):
-        option = format_shell_command("--set", f"name={installed_name}")
-        raise RunFailed(
-            f"this machine has the federation {installed_name}, not {config.name}",
-            f"Give the topology of {installed_name}. If you have renamed it, add {option}.",
-        )
-
-
 def _build_script(
     host: InventoryHost,
     units: Sequence[SystemdUnit],
@@ -290,12 +298,14 @@ def _build_script(
     read_files: Sequence[str],
     empty_files: Sequence[str],
     interval_s: float,
+    follows_unit: bool = True,
 ) -> str:
     return build_script_call(
         "survey_host.sh",
-        host.paths.config,
+        *list_owner_arguments(host),
+        host.interpreter,
         nodes,
-        get_unit_file_path("cloud"),
+        get_unit_file_path("cloud") if follows_unit else "",
         runs,
         " ".join(read_files),
         " ".join(empty_files),
@@ -307,7 +317,10 @@ def _build_script(
 def _parse_survey(output: str, units: Sequence[SystemdUnit], outline: Path | None) -> HostSurvey:
     lines = group_lines(output)
     try:
-        now, uptime_s = map(float, "".join(lines["now"]).split())
+        clock, offset, uptime_s, slept_s = "".join(lines["now"]).split()
+        now = float(clock)
+        awake_s = float(uptime_s) - float(slept_s)
+        zone = parse_zone(now, offset, base64.b64decode("".join(lines["zone"])))
     except ValueError:
         raise RunFailed(f"its answer is incomplete: {output[-200:]!r}") from None
     properties = group_lines("\n".join(lines["unit"]))
@@ -316,7 +329,7 @@ def _parse_survey(output: str, units: Sequence[SystemdUnit], outline: Path | Non
         unit: UnitState.from_properties(
             dict(line.partition("=")[::2] for line in properties[unit.service]),
             logs[unit.service],
-            uptime_s,
+            awake_s,
         )
         for unit in units
     }
@@ -330,12 +343,10 @@ def _parse_survey(output: str, units: Sequence[SystemdUnit], outline: Path | Non
     if outline is not None and lines["runs"]:
         _write_outline(outline, [*lines["read"], *lines["seen"]])
         locked = frozenset(outline / run for run in lines["locked"])
-        runs = HubRuns(
-            lines["runs"][0], outline, locked, max(map(float, lines["changed"]), default=0)
-        )
+        changed_at = max(map(float, lines["changed"]), default=0)
+        runs = HubRuns(lines["runs"][0], outline, locked, changed_at, zone)
     start_model = models.pop("start_from", {})
-    federation = parse_federation_name(lines["federation"])
-    return HostSurvey(now, federation, states, models, start_model, runs)
+    return HostSurvey(now, MachineOwner.from_lines(lines), states, models, start_model, runs)
 
 
 def _write_outline(outline: Path, lines: Sequence[str]) -> None:

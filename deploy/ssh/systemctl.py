@@ -7,14 +7,12 @@ from functools import partial
 
 from hierfl.deploy.ssh.apply import LineReporter
 from hierfl.deploy.ssh.desired_state import DesiredHostState
+from hierfl.deploy.ssh.logs import report_host_logs
+from hierfl.deploy.ssh.machine_owner import read_machine_owner
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.survey import survey_host
 
 HostAction = Callable[[RemoteShell, DesiredHostState, LineReporter], None]
-
-
-LOG_TAIL_LINES = 20
-"""Lines shown of each node's log."""
 
 
 def _start_or_stop_units(
@@ -22,6 +20,7 @@ def _start_or_stop_units(
 ) -> None:
     """Start the units that are not running, or stop all; a boot keeps them that way."""
     if desired.units:
+        read_machine_owner(remote, desired.host).check_federation(desired.identity, desired.host)
         services = " ".join(unit.service for unit in desired.units)
         at_boot = "enable" if verb == "start" else "disable"
         remote.run_as_root(f"systemctl {at_boot} --quiet {services}\nsystemctl {verb} {services}")
@@ -40,10 +39,7 @@ def report_unit_status(
 
 def report_unit_logs(remote: RemoteShell, desired: DesiredHostState, report: LineReporter) -> None:
     """Show the last lines of each unit's log."""
-    for unit in desired.units:
-        options = f"--lines {LOG_TAIL_LINES} --no-pager --output cat"
-        for line in remote.run_as_root(f"journalctl --unit {unit.service} {options}").splitlines():
-            report(f"{unit.node}: {line}")
+    report_host_logs(remote, desired.host, desired.identity, desired.units, report)
 
 
 ACTION_BY_VERB: dict[str, HostAction] = {

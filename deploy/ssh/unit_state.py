@@ -55,7 +55,7 @@ class UnitState:
     def from_properties(
         cls, properties: Mapping[str, str], log: Sequence[str], uptime_s: float
     ) -> UnitState:
-        """Judge a unit by `systemctl show`, its journal's last lines, and its host's uptime."""
+        """Judge a unit by `systemctl show`, its journal's last lines, and its host's time awake."""
         active = properties.get("ActiveState", "unknown")
         sub_state = properties.get("SubState", "")
         result = properties.get("Result", "success")
@@ -88,7 +88,8 @@ class UnitState:
             state = f"keeps failing, after {format_count(self.restarts, 'restart')}"
         elif self.condition == "not installed":
             state += ": not installed"
-        return f"{state}: {self.cause.splitlines()[0]}" if self.cause else state
+        cause = self.cause.partition("\n")[0]
+        return f"{state}: {cause}" if cause else state
 
 
 def _parse_count(properties: Mapping[str, str], name: str) -> int:

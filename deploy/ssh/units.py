@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from dataclasses import dataclass
 from pathlib import PurePosixPath
@@ -67,30 +68,48 @@ def list_host_nodes(config: Config, host: InventoryHost) -> list[str]:
     return [node for process in host.nodes for node in list_process_nodes(config, process)]
 
 
+def list_state_writers(config: Config, host: InventoryHost) -> list[str]:
+    """Return the names under which a host's edges, devices and groups write to `paths.nodes`."""
+    names = dict.fromkeys([*host.nodes, *list_host_nodes(config, host)])
+    return [name for name in names if name != CLOUD]
+
+
 def get_unit_file_path(role: str) -> str:
     """Return the path of the systemd unit file for a role: cloud, edge or device."""
     return f"{SYSTEMD_UNIT_FOLDER}/hierfl-{role}{'' if role == 'cloud' else '@'}.service"
 
 
-def get_cloud_run_folder(config: Config, host: InventoryHost) -> str:
+def get_cloud_run_folder(config: Config, host: InventoryHost, code_digest: str = "") -> str:
     """Return the cloud's run folder.
 
-    Each configuration has its own folder. With `repeat`, all configurations share one folder,
-    because each run starts from the model of the previous run.
+    Each configuration has its own folder for each version of the user's code. With `repeat`, all
+    share one folder, because each run starts from the model of the previous run.
+
+    Args:
+        config: the configuration.
+        host: the cloud's host.
+        code_digest: the hash of the user's code; "": there is none.
     """
     folder = f"{host.paths.runs}/{config.name}"
-    return folder if config.repeat is not None else f"{folder}-{hash_run_values(config)[:8]}"
+    if config.repeat is not None:
+        return folder
+    digest = hash_run_values(config)
+    if code_digest:
+        digest = hashlib.sha256(f"{digest} {code_digest}".encode()).hexdigest()
+    return f"{folder}-{digest[:8]}"
 
 
-def render_unit_file(role: str, config: Config, host: InventoryHost, python: str) -> str:
+def render_unit_file(
+    role: str, config: Config, host: InventoryHost, python: str, run_folder: str = ""
+) -> str:
     """Return the text of the systemd unit file for a role on a host.
 
     After a run, the cloud and edges keep running to tell late nodes that the run is over. A node
     with exit code 2 (wrong configuration) is not restarted, and exit code 130 means that it was
-    stopped.
+    stopped. The cloud writes to `run_folder`, by default that of a configuration without code.
     """
     paths = host.paths
-    out = get_cloud_run_folder(config, host)
+    out = run_folder or get_cloud_run_folder(config, host)
     if role == "cloud":
         description = "cloud"
         options = f"--out {out}" + (f" --page {host.page}" if host.page else "")

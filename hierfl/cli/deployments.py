@@ -16,11 +16,12 @@ from hierfl.cli.options import OverridesOption, TopologyArgument, make_out_optio
 from hierfl.cli.run_context import load_resolved_config
 from hierfl.deprecation import warn_of_former_name
 from hierfl.errors import ConfigError
-from hierfl.quoting import format_path_argument
+from hierfl.quoting import escape_unprintable, format_path_argument
 
 if TYPE_CHECKING:
     from hierfl.deploy.ssh.deployment import Deployment
     from hierfl.deploy.ssh.fleet import HostFleet
+    from hierfl.deploy.ssh.host_code import HostCode
     from hierfl.deploy.ssh.side_by_side import PasswordPrompt
 
 HOSTS_FILE_NAME = "hosts.yaml"
@@ -33,7 +34,28 @@ HostsFileOption = Annotated[
     ),
 ]
 
-_OPTIONS_WITH_VALUE = ("--hosts", "--set", "--do", "--wheel", "--constraints", "--out", "-o")
+WheelOption = Annotated[
+    Path | None, typer.Option(help="The wheel of hierfl to install. Default: the running version.")
+]
+ConstraintsOption = Annotated[
+    Path | None, typer.Option(help="The constraints file for pip. Default: the running version's.")
+]
+AdoptOption = Annotated[
+    bool,
+    typer.Option("--adopt", help="With --apply, take the federation on the machines for this one."),
+]
+
+_INSTALLATION_OPTIONS = ("--wheel", "--constraints")
+_OPTIONS_WITH_VALUE = (
+    "--hosts",
+    "--set",
+    "--do",
+    "--out",
+    "-o",
+    "--lines",
+    "-n",
+    *_INSTALLATION_OPTIONS,
+)
 
 
 def deploy(
@@ -47,15 +69,10 @@ def deploy(
     units: Annotated[
         bool, typer.Option("--units", help="Show all files, and the text of the systemd units.")
     ] = False,
-    wheel: Annotated[
-        Path | None,
-        typer.Option(help="The wheel of hierfl to install. Default: the running version."),
-    ] = None,
-    constraints: Annotated[
-        Path | None,
-        typer.Option(help="The constraints file for pip. Default: the running version's."),
-    ] = None,
+    wheel: WheelOption = None,
+    constraints: ConstraintsOption = None,
     ask_sudo: AskSudoOption = False,
+    adopt: AdoptOption = False,
 ) -> None:
     """Install a federation on machines over ssh, as systemd services.
 
@@ -74,9 +91,10 @@ def deploy(
     """
     if units and apply:
         raise ConfigError("--units", "only applies to the preview without --apply")
+    _check_adoption(adopt, apply)
     fleet = _open_fleet(topology, hosts, sets, ask_sudo and apply)
     if apply:
-        fleet.apply_to_hosts(wheel, constraints)
+        fleet.apply_to_hosts(wheel, constraints, adopt)
     else:
         fleet.print_desired_state(wheel, constraints, units)
 
@@ -120,18 +138,37 @@ def train(
         ),
     ] = False,
     ask_sudo: AskSudoOption = False,
+    apply: Annotated[
+        bool, typer.Option("--apply", help="Install your settings and code first.")
+    ] = False,
+    fresh: Annotated[
+        bool, typer.Option("--fresh", help="Set an unfinished run aside, and start over.")
+    ] = False,
+    wheel: WheelOption = None,
+    constraints: ConstraintsOption = None,
+    adopt: AdoptOption = False,
 ) -> None:
     """Start a deployed federation's next run now, and follow it to its end.
 
     If a run is under way, the command follows that run. It ends with the
     run's summary and exit code. Ctrl-C or a lost connection stops only the
-    watching. The nodes use the topology that --apply has installed.
+    watching. If the machines have other settings or code than this computer,
+    the command names the differences, unless --apply installs them.
 
     Example: hierfl deploy train topology.yaml
+
+    Example: hierfl deploy train topology.yaml --apply --set algorithm.lr=0.01
     """
     from hierfl.deploy.ssh.train import train_now
 
-    train_now(_open_deployment(topology, hosts, sets, ask_sudo), accept_loss)
+    _check_adoption(adopt, apply)
+    if apply:
+        fleet = _open_fleet(topology, hosts, sets, ask_sudo)
+        has_begun = fleet.apply_to_hosts(wheel, constraints, adopt)
+        train_now(fleet.deployment, accept_loss, fresh, fleet.code, has_begun)
+    else:
+        deployment = _open_deployment(topology, hosts, sets, ask_sudo)
+        train_now(deployment, accept_loss, fresh, _read_code(deployment, topology, hosts))
 
 
 def fetch(
@@ -159,12 +196,25 @@ def logs(
     hosts: HostsFileOption = None,
     sets: OverridesOption = [],  # noqa: B006
     ask_sudo: AskSudoOption = False,
+    node: Annotated[
+        str, typer.Argument(help="A node, or a group of devices. Default: all.", show_default=False)
+    ] = "",
+    lines: Annotated[
+        int, typer.Option("--lines", "-n", min=0, max=10**9, help="The lines of each log.")
+    ] = 20,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Go on showing new lines, until Ctrl-C.")
+    ] = False,
 ) -> None:
-    """Show the last lines of each deployed node's log.
+    """Show the last lines of each deployed node's log, or of one node's.
 
     Example: hierfl deploy logs topology.yaml
+
+    Example: hierfl deploy logs topology.yaml pi-1 --lines 100 --follow
     """
-    _open_fleet(topology, hosts, sets, ask_sudo).run_verb("logs")
+    from hierfl.deploy.ssh.logs import show_logs
+
+    show_logs(_open_deployment(topology, hosts, sets, ask_sudo), node, lines, follow)
 
 
 def stop(
@@ -239,6 +289,11 @@ def select_deploy_command(arguments: Sequence[str]) -> list[str]:
     actions = [option[-1] for option in options if option[0] == "--do" and len(option) > 1]
     for action in actions:
         warn_of_former_name(f"hierfl deploy --do {action}", f"hierfl deploy {action}")
+    nodes = []
+    if len(words) == 3 and "logs" in words:  # the node may have the name of an action
+        words.remove("logs")
+        topology, *nodes = sorted(words, key=lambda word: not os.path.isfile(word))
+        words = [topology, "logs"]
     # Actions go to the end. A topology may have the name of an action, but is a file.
     files = sorted(words, key=lambda word: (word in COMMAND_BY_ACTION, not os.path.isfile(word)))
     is_only_file = len(files) == 1 and os.path.isfile(files[0])
@@ -250,16 +305,12 @@ def select_deploy_command(arguments: Sequence[str]) -> list[str]:
             f"expected a topology file and at most one action, got {' '.join([*actions, *files])}",
             f"The actions on installed nodes are {', '.join(COMMAND_BY_ACTION)}.",
         )
-    if actions:
-        if ["--apply"] in options:
-            raise ConfigError(
-                "--apply", f"cannot be combined with {actions[0]}", "Run two commands."
-            )
-        # Up to 0.10.0, the actions have accepted the options of the installation, and ignored them.
-        options = [
-            given for given in options if given[0] not in ("--do", "--wheel", "--constraints")
-        ]
-    files = [*map(format_path_argument, files)]
+    if actions and ["--apply"] in options and actions != ["train"]:
+        raise ConfigError("--apply", f"cannot be combined with {actions[0]}", "Run two commands.")
+    # Up to 0.10.0, the actions have accepted the options of the installation, and ignored them.
+    ignored = ("--do", *(_INSTALLATION_OPTIONS if actions and actions != ["train"] else ()))
+    options = [given for given in options if not (actions and given[0] in ignored)]
+    files = [*map(format_path_argument, files), *nodes]
     return [" ".join(["deploy", *actions]), *files, *(word for given in options for word in given)]
 
 
@@ -310,6 +361,24 @@ def _open_fleet(topology: Path, hosts: Path | None, sets: list[str], ask_sudo: b
         ask_password=_choose_password_prompt(),
         arguments=_list_arguments(topology, hosts, sets),
     )
+
+
+def _read_code(deployment: Deployment, topology: Path, hosts: Path | None) -> HostCode | None:
+    """Return the user's code; if this computer lacks it, say so and return None."""
+    from hierfl.deploy.ssh.host_code import HostCode
+
+    private = [_find_hosts_file(topology, hosts), topology]
+    try:
+        return HostCode(deployment.config, deployment.inventory, private)
+    except ConfigError as error:
+        reason = escape_unprintable(error.message)
+        print(f"warning: the machines' code is not compared with yours: {reason}", file=sys.stderr)
+        return None
+
+
+def _check_adoption(adopt: bool, apply: bool) -> None:
+    if adopt and not apply:
+        raise ConfigError("--adopt", "only applies with --apply")
 
 
 def _find_hosts_file(topology: Path, hosts: Path | None) -> Path:

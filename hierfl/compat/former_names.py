@@ -806,7 +806,7 @@ hierfl.deploy.ssh.facts:HostFacts hierfl.deploy.ssh.host_facts:HostFacts
 hierfl.deploy.ssh.fleet:AT_ONCE hierfl.deploy.ssh.side_by_side:MAX_PARALLEL_HOSTS
 hierfl.deploy.ssh.fleet:EVERYWHERE hierfl.deploy.ssh.fleet:WILDCARD_HOSTS
 hierfl.deploy.ssh.fleet:Fleet hierfl.deploy.ssh.fleet:HostFleet
-hierfl.deploy.ssh.fleet:LINES hierfl.deploy.ssh.systemctl:LOG_TAIL_LINES
+hierfl.deploy.ssh.fleet:LINES hierfl.deploy.ssh.logs:LOG_TAIL_LINES
 hierfl.deploy.ssh.fleet:VERBS hierfl.deploy.ssh.systemctl:ACTION_BY_VERB
 hierfl.deploy.ssh.fleet:Work hierfl.deploy.ssh.systemctl:HostAction
 hierfl.deploy.ssh.fleet:absent_at_cloud hierfl.compat.adapters.deployments:fetch_absent_nodes
@@ -834,7 +834,7 @@ hierfl.deploy.ssh.ssh:OPTIONS hierfl.deploy.ssh.ssh:SSH_OPTIONS
 hierfl.deploy.ssh.ssh:PAUSES_S hierfl.deploy.ssh.ssh:RETRY_DELAYS_S
 hierfl.deploy.ssh.ssh:Remote hierfl.deploy.ssh.ssh:RemoteShell
 hierfl.deploy.ssh.ssh:TURNED_AWAY hierfl.deploy.ssh.ssh:LOGIN_REJECTED_PATTERN
-hierfl.deploy.ssh.systemctl:LINES hierfl.deploy.ssh.systemctl:LOG_TAIL_LINES
+hierfl.deploy.ssh.systemctl:LINES hierfl.deploy.ssh.logs:LOG_TAIL_LINES
 hierfl.deploy.ssh.systemctl:VERBS hierfl.deploy.ssh.systemctl:ACTION_BY_VERB
 hierfl.deploy.ssh.systemctl:logs hierfl.deploy.ssh.systemctl:report_unit_logs
 hierfl.deploy.ssh.systemctl:status hierfl.deploy.ssh.systemctl:report_unit_status

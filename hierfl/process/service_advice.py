@@ -14,11 +14,7 @@ from hierfl.process.program import is_deployed_service
 APPLY_COMMAND = "`hierfl deploy TOPOLOGY --apply`"
 FETCH_COMMAND = "`hierfl deploy fetch TOPOLOGY --out DIR`"
 
-NEW_RUN_ADVICE = (
-    f"To begin a new run from its model, run {FETCH_COMMAND},\n"
-    f"set start_from: DIR and another seed, and run {APPLY_COMMAND}."
-)
-"""A deployment without `repeat` gets a new run folder only with another configuration."""
+NEW_RUN_ADVICE = "To set it aside and start over, run `hierfl deploy train TOPOLOGY --fresh`."
 
 _ADVICE_BY_PATTERN = {
     r"data\.root": "On this machine, `data` in hosts.yaml takes the place of data.root.",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import re
 import shlex
 from collections import defaultdict
@@ -33,3 +34,8 @@ def group_lines(output: str) -> defaultdict[str, list[str]]:
         kind, _, rest = line.partition(" ")
         lines[kind].append(rest)
     return lines
+
+
+def decode_lines(output: str) -> list[str]:
+    """Return the texts that a script has printed as lines of base64."""
+    return [base64.b64decode(line).decode(errors="replace") for line in output.split("\n")[:-1]]

@@ -1,17 +1,15 @@
 #!/bin/sh
 # Prints the state of a deployment for `HostFacts`, with the kind first on each line.
-# Arguments: those below, then the paths of the desired files and folders.
+# Arguments: those of print_owner.sh, those below, then the paths of the desired files and folders.
 set -eu
 . ./node_user.sh
+. ./print_owner.sh
 user=$1
 python=$2 # the host's own interpreter, or empty
 venv=$3
-config=$4
-unit_files=$5 # separated by spaces
-journal_settings=$6
-pi_journal_settings=$7
-shift 7
-cd /
+journal_settings=$4
+pi_journal_settings=$5
+shift 5
 
 if id -u "$user" >/dev/null 2>&1; then echo user; fi
 if lacks_firmware_group "$user"; then echo lacks_firmware_group; fi
@@ -32,16 +30,10 @@ fi
 # There may be too many paths for one command.
 echo "$@" | xargs -r sha256sum 2>/dev/null | sed 's/^/hash /'
 echo "$@" | xargs -r stat -L -c 'entry %a %U %n' 2>/dev/null || true
-find "$config/certs" "$config/code" -type f -printf 'held %p\n' 2>/dev/null || true
-find "$config/code" -mindepth 1 -type d -empty -printf 'held %p\n' 2>/dev/null || true
-if [ -f "$config/topology.yaml" ]; then sed 's/^/topology /' "$config/topology.yaml"; fi
+# A name with a line feed is not hierfl's, and would pass for a line of its own.
+find "$config/certs" "$config/code" -name '*[[:cntrl:]]*' -prune \
+  -o \( -type f -o -type d -empty \) -printf 'held %p\n' 2>/dev/null || true
 
-for file in $unit_files; do
-  [ -f "$file" ] || continue
-  echo "unit_file $file"
-  sed -n 's|^ExecStart=.* \([^ ]*\)/topology.yaml .*|code \1/code|p' "$file"
-  sed -n 's/^ExecStart=.* --out \([^ ]*\).*/runs \1/p' "$file"
-done
 for file in "$config"/started/*; do
   [ -f "$file" ] || continue
   unit=${file##*/}

@@ -25,9 +25,8 @@ install_all() {
   pip_install --quiet --force-reinstall --no-deps "$wheel"
   rm -rf "$PIP_CACHE_DIR"
   # pip keeps what was installed under a strict umask. A pip.conf, with its passwords, stays closed.
-  chmod go+rx "$venv"
   for part in "$venv/bin" "$venv"/lib* "$venv/pyvenv.cfg"; do
-    [ ! -e "$part" ] || chmod -R go+rX "$part"
+    [ ! -e "$part" ] || [ -e "$venv/not-made-by-hierfl" ] || chmod -R go+rX "$part"
   done
   sync -f "$venv"
   echo "$fingerprint" > "$venv/installed"

@@ -24,7 +24,9 @@ def stored_config(run: Path) -> Any:
 
 
 @pytest.mark.parametrize(
-    "run", sorted(file.parent for file in RELEASED.glob("*/*/stored/checkpoints")), ids=str
+    "run",
+    sorted({file.parents[2] for file in RELEASED.glob("*/*/stored/checkpoints/*/cloud.*.state")}),
+    ids=str,
 )
 def test_nodes_of_a_release_agree_with_nodes_of_this_one(run: Path) -> None:
     assert shared_config_values(load_config(run / "config.yaml")) == stored_config(run)

@@ -43,7 +43,9 @@ for word; do host=$last; last=$word; done
 mkdir -p "$RECORDS/$host"
 record=$(mktemp "$RECORDS/$host/XXXXXX")
 printf '\\0'
-{{ echo "$*"; cat; }} > "$record"
+cat > "$record.input"
+# The first and the third line are scripts.
+{{ echo "$*"; cat "$record.input"; sed -n '1p;3p' "$record.input" | base64 -d; }} > "$record"
 if grep -qa 'sleep 0\\.' "$record"; then
   printf 'exit %s exit-code 1\\n' cloud east a b
 elif grep -qa 'systemctl --version' "$record"; then

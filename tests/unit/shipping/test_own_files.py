@@ -167,7 +167,7 @@ def test_a_host_gets_the_code_and_changed_code_restarts_its_nodes(folder: Path) 
 class Here:
     """Runs the scripts for a host on this machine."""
 
-    def run_as_root(self, script: str, stdin: bytes = b"") -> str:
+    def read_output(self, script: str, stdin: bytes = b"") -> str:
         done = subprocess.run(["sh", "-e", "-c", script], input=stdin, capture_output=True)
         assert done.returncode == 0, done.stderr
         return done.stdout.decode()

@@ -12,8 +12,13 @@ from pathlib import Path
 import pytest
 import yaml
 
+from hierfl.cli.run_context import load_resolved_config
 from hierfl.cloud.metrics import Summary
 from hierfl.deploy.ssh import journal, units
+from hierfl.deploy.ssh.deployment import Deployment
+from hierfl.deploy.ssh.federation_state import compute_desired_states
+from hierfl.deploy.ssh.host_code import HostCode
+from hierfl.deploy.ssh.inventory import read_inventory
 
 TREE = """
 name: site
@@ -34,11 +39,16 @@ for word; do name=$last; last=$word; done
 export PI=$SHELF/$name
 echo "$name" >> "$SHELF/logins"
 if [ -e "$PI/off" ]; then echo "ssh: connect to host $name: Connection timed out" >&2; exit 255; fi
-PATH=$PI/bin:$PATH exec sh -c "$last"
+PATH=$PI/bin:$PATH exec sh -c "$last" 7< "$PI/units"
 """,
     "systemctl": """
 for unit; do :; done
-if [ "$1" = show ]; then cat "$PI/systemd/$unit"; else echo "$*" >> "$PI/systemctl.log"; fi
+case "$*" in
+  *--value*) sed -n "s/^${3#*=}=//p" "$PI/systemd/$unit" ;;
+  show*) cat "$PI/systemd/$unit" ;;
+  is-enabled*) echo enabled ;;
+  *) echo "$*" >> "$PI/systemctl.log" ;;
+esac
 """,
     "journalctl": 'cat "$PI/systemd/$2.log"',
     "id": "echo 0",
@@ -66,6 +76,13 @@ def write_file(file: Path, content: object) -> Path:
     return partial.replace(file)
 
 
+def write_unpacked_file(file: Path, content: bytes) -> None:
+    """Write a file with the time that the archives of `--apply` give it."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_bytes(content)
+    os.utime(file, (0, 0))
+
+
 def describe_model(name: str, *ancestors: str) -> dict:
     """Return the model.json of a repeated run; the names become ids of eight letters."""
     descent = {
@@ -86,15 +103,17 @@ class Shelf:
             write_program(self.folder / "bin" / name, text)
         monkeypatch.setenv("PATH", f"{self.folder / 'bin'}:{os.environ['PATH']}")
         monkeypatch.setenv("SHELF", str(self.folder))
-        monkeypatch.setattr(units, "SYSTEMD_UNIT_FOLDER", str(self.folder / "units"))
+        # The stand-in for ssh opens each machine's own folder as this descriptor.
+        monkeypatch.setattr(units, "SYSTEMD_UNIT_FOLDER", "/dev/fd/7")
         monkeypatch.setattr(journal, "SETTINGS_FILE", str(self.folder / "journald.conf"))
         monkeypatch.chdir(folder)
         Path("tree.yaml").write_text(TREE + "repeat: {at: '03:00'}\n")
         self.hosts = []
         for name, names in UNITS.items():
             self.add_host(name, *names)
+        self.install_topology()
         self.cloud_unit = write_file(
-            self.folder / "units/hierfl-cloud.service",
+            self.folder / "hub/units/hierfl-cloud.service",
             f"ExecStart=python -m hierfl cloud --out {self.runs} --stay\n",
         )
 
@@ -104,7 +123,7 @@ class Shelf:
         paths = {key: str(root / key) for key in ("venv", "config", "state")}
         self.hosts.append({"name": name, "nodes": nodes, "user": getpass.getuser(), "paths": paths})
         self.write_hosts()
-        write_file(root / "config/topology.yaml", "name: site\n")
+        (root / "units").mkdir(parents=True)
         for unit in unit_names:
             write_file(root / "config/started" / unit, "fingerprint")
             self.set_unit(name, unit)
@@ -115,6 +134,17 @@ class Shelf:
     def run_once_only(self) -> None:
         """Take `repeat` out of the topology."""
         Path("tree.yaml").write_text(TREE)
+        self.install_topology()
+
+    def install_topology(self) -> None:
+        """Give each machine the present topology, as a release without a record has done."""
+        config = load_resolved_config(Path("tree.yaml"), [])
+        deployment = Deployment(config, read_inventory(Path("hosts.yaml"), config))
+        code = HostCode(config, deployment.inventory, [])
+        for desired in compute_desired_states(deployment, code).values():
+            for entry in desired.entries:
+                if entry.content is not None and entry.path.startswith(desired.host.paths.config):
+                    write_unpacked_file(Path(entry.path), entry.content)
 
     def set_unit(self, host: str, unit: str, log: str = "", **properties: object) -> None:
         usual = {"ActiveState": "active", "SubState": "running", "Result": "success"}
@@ -163,7 +193,7 @@ class Shelf:
         if not (folder / "config.yaml").exists():
             # Two runs of a test can begin within one tick of the file system's clock.
             began = time.time_ns()
-            config = write_file(folder / "config.yaml", f"{TREE}folder: /etc/hierfl\n")
+            config = write_file(folder / "config.yaml", f"{TREE}folder: {self.folder}/hub/config\n")
             os.utime(config, ns=(began, began))
         self.write_status(run, round_)
         return folder

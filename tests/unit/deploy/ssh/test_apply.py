@@ -39,21 +39,24 @@ def test_a_folder_may_be_a_link_to_another_disk(host: InventoryHost, tmp_path: P
     disk, state = tmp_path / "disk", Path(host.paths.state)
     (disk / "runs").mkdir(parents=True)
     state.symlink_to(disk)
-    assert f"{state} changed" in told(host)
-    assert state.is_symlink() and (state / "runs").is_dir() and disk.owner() == "nobody"
+    assert f"{state}/nodes created" in told(host)
+    assert state.is_symlink() and (state / "runs").is_dir()
+    assert (disk.owner(), (disk / "nodes").owner()) == ("root", "nobody")
     assert told(host) == ["nothing to change"]
 
 
 @pytest.mark.medium
 def test_files_of_nodes_are_given_to_their_new_user(host: InventoryHost, tmp_path: Path) -> None:
     told(host)
-    checkpoint = Path(host.paths.state, "nodes", "checkpoint")
-    checkpoint.parent.mkdir()
+    checkpoint = Path(host.paths.state, "nodes", "0123abcd" * 4, "pi.1.state")
+    checkpoint.parent.mkdir(parents=True)
     checkpoint.touch()
-    (foreign := Path(host.paths.state, "foreign")).touch()
+    (ledger := Path(host.paths.nodes, "pi.privacy.json")).touch()
+    subprocess.run(["chown", "-R", host.user, host.paths.nodes], check=True)
+    (foreign := Path(host.paths.nodes, "notes.txt")).touch()
     other = host.model_copy(update={"user": "daemon"})
     assert "hierfl-device@pi restarted" in told(other)
-    assert {checkpoint.owner(), checkpoint.parent.owner()} == {"daemon"}
+    assert {path.owner() for path in (checkpoint, ledger, *checkpoint.parents[:3])} == {"daemon"}
     log = (tmp_path / "bin" / "systemctl.log").read_text()
     assert log.count("stop hierfl-device@pi.service\n") == 1
     assert told(other) == ["nothing to change"]

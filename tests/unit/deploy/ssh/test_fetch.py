@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 from pathlib import Path
 
@@ -166,3 +167,32 @@ def test_report_takes_the_folder(shelf, hierfl) -> None:
     report = (OUT / "report.html").read_text()
     assert "81.0" in report and "82.0" in report
     assert hierfl(*FETCH).code == 0
+
+
+@pytest.mark.parametrize("name", ["my results", "a: b #c", "2027", "[x]", "~x", "-x", "it's", "no"])
+def test_the_printed_commands_work_whatever_the_folder_is_called(shelf, hierfl, name) -> None:
+    shelf.finish_run(1, describe_model("a"))
+    text = hierfl("deploy", "fetch", "tree.yaml", f"--out=./{name}").out
+    commands = {
+        words[0]: words
+        for line in text.splitlines()
+        if ": hierfl " in line
+        for words in [shlex.split(line.partition(": hierfl ")[2])]
+    }
+    start = load_config(Path("tree.yaml"), commands["deploy"][-1:]).start_from
+    assert start.resolve() == Path(name, "1/best.safetensors").resolve()
+    assert Path(commands["report"][1]).samefile(name) and commands["report"][1][0] != "-"
+
+
+def test_the_advised_folder_can_be_fetched_into(shelf, hierfl) -> None:
+    shelf.finish_run(1, describe_model("a"))
+    write_file(Path("results/thesis.tex"), "")
+    advice = hierfl("deploy", "remove", "tree.yaml").out.split("results here: hierfl ")[1]
+    assert hierfl(*advice.splitlines()[0].split()).code == 0 and Path("results-2/1").is_dir()
+
+
+def test_no_name_from_a_machine_leads_out_of_the_folder(shelf, hierfl) -> None:
+    for name in ("pi-1.model", r"pi-1.kept-a\..\..\..\x", r"a\..\..\..\x.model", "pi-9.model"):
+        shelf.store_model("pi-1", name, describe_model("a"))
+    assert hierfl(*FETCH).code == 0
+    assert [path.name for path in (OUT / "nodes").iterdir()] == ["pi-1.model"]

@@ -1,4 +1,4 @@
-"""`hierfl deploy remove` takes away what was installed, and nothing else."""
+"""`hierfl deploy remove` on machines of a release without a record; see test_ownership.py too."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import io
 
 import pytest
 
-from tests.unit.deploy.ssh.shelf import hash_files, write_file
+from tests.unit.deploy.ssh.shelf import TREE, hash_files, write_file, write_unpacked_file
 
 REMOVE = ("deploy", "remove", "tree.yaml")
 INSTALLED = (
@@ -19,6 +19,7 @@ INSTALLED = (
 RESULTS = (
     "state/runs/site/1/model.safetensors",
     "state/runs/site-0123abcd.earlier-1/model.safetensors",
+    "state/runs/site-0123abcd.earlier-1/config.yaml",
     "state/nodes/hall.model/model.safetensors",
     "state/nodes/hall.kept-1a2b3c4d/model.safetensors",
     "state/work/cloud/final.pt",
@@ -28,20 +29,28 @@ OTHERS = (
     "state/nodes/pi-1.privacy.json",
     "state/runs/site-north/1/model.safetensors",
     "state/work/hall/data/log.csv",
+    "state/work/thesis/chapter-1.tex",
+    "state/nodes/notes.txt",
+    "state/nodes/hall.notes.txt",
+    "state/runs/site-89abcdef/config.yaml",
 )
 
 
 @pytest.fixture
 def hub(shelf):
     hub = shelf.folder / "hub"
-    for name in (*INSTALLED, *RESULTS, *OTHERS):
+    for name in INSTALLED:
+        write_unpacked_file(hub / name, b"")
+    for name in (*RESULTS, *OTHERS):
         write_file(hub / name, name)
+    write_file(hub / RESULTS[2], f"{TREE}folder: {hub}/config\n")
+    write_file(hub / OTHERS[-1], f"{TREE}folder: /home/pi\n")  # of a cloud that ran by hand
     (hub / "state/work/cloud/data").symlink_to(hub / "state/data")
     return hub
 
 
 def list_files(host) -> set[str]:
-    return {name for name in hash_files(host) if not name.startswith("system")}
+    return {name for name in hash_files(host) if not name.startswith(("system", "units/."))}
 
 
 def test_results_and_data_stay(shelf, hub, hierfl) -> None:
@@ -65,7 +74,10 @@ def test_a_purge_must_be_confirmed(hub, hierfl, monkeypatch, answer) -> None:
 
 def test_a_purge_leaves_data_ledgers_and_other_federations(hub, hierfl, monkeypatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
-    assert hierfl(*REMOVE, "--purge").code == 0 and list_files(hub) == {*OTHERS}
+    done = hierfl(*REMOVE, "--purge")
+    assert done.code == 0 and list_files(hub) == {*OTHERS}
+    kept = next(line for line in done.out.splitlines() if "not surely made by hierfl" in line)
+    assert "runs/site-89abcdef" in kept and "nodes/notes.txt" in kept
 
 
 @pytest.mark.parametrize("folder", ["venv/share/d", "config/code/d", "state/nodes/d", "state"])
@@ -78,7 +90,8 @@ def test_data_stay_wherever_they_are(shelf, hub, hierfl, folder) -> None:
 
 
 def test_data_that_came_with_the_code_stay(hub, hierfl) -> None:
-    write_file(hub / "config/code/study/data/hub/rows.csv", "1,2").chmod(0o400)
+    write_unpacked_file(rows := hub / "config/code/study/data/hub/rows.csv", b"1,2")
+    rows.chmod(0o400)
     assert f"{hub}/config stays" in hierfl(*REMOVE).out
     assert [*hash_files(hub / "config")] == ["code/study/data/hub/rows.csv"]
 

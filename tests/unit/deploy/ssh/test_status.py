@@ -5,14 +5,20 @@ from __future__ import annotations
 import json
 import os
 import time
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from hierfl.compat.adapters.deployments import fetch_absent_nodes
+from hierfl.deploy.ssh.hub_times import convert_times, parse_zone
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.unit_state import UnitState
+from hierfl.process.service_advice import NEW_RUN_ADVICE
 from hierfl.runs.locks import hold_lock
+from hierfl.units import format_time
 from tests.unit.deploy.ssh.shelf import describe_model, write_file, write_program
 
 STATUS = ("deploy", "status", "tree.yaml")
@@ -224,3 +230,59 @@ def test_a_node_that_is_turned_away_is_shown_with_the_reason(shelf, hierfl) -> N
     assert absence.startswith("turned away since") and absence.endswith("cannot be used)")
     done = hierfl(*STATUS, "--check")
     assert done.code == 1 and done.out.endswith(f"active (running); pi-2 is {absence}\n")
+
+
+def test_a_run_that_waits_for_an_exited_device_is_not_well(shelf, hierfl) -> None:
+    shelf.run_once_only()
+    run = shelf.begin_run(".")
+    shelf.set_unit("pi-1", "hierfl-device@pi-1", ActiveState="inactive", SubState="dead")
+    with hold_lock(run / ".lock", "the run"):
+        shelf.write_status(".", 40, absent={"pi-1": ""}, since=time.time() + 600)
+        assert hierfl(*STATUS, "--check").code == 0  # it has just left, at the run's end
+        shelf.write_status(".", 0, absent={"pi-1": ""})
+        done = hierfl(*STATUS, "--check")
+    assert done.code == 1 and "- pi-1: exited, although the run is not finished." in done.out
+
+
+def test_a_machines_sleep_does_not_count_as_a_nodes_age(trained, hierfl) -> None:
+    started_us = round(time.monotonic() * 1e6)
+    properties = {"NRestarts": 40, "ExecMainStartTimestampMonotonic": started_us}
+    trained.set_unit("pi-1", "hierfl-device@pi-1", **properties)
+    write_program(trained.folder / "pi-1/bin/cut", f"echo {started_us / 1e6 + 3603}")  # its uptime
+    write_program(trained.folder / "pi-1/venv/bin/python", "echo 3600.0")
+    assert "pi-1: failing again and again" in hierfl(*STATUS).out
+
+
+@pytest.mark.parametrize(
+    ("zone", "on_hub", "in_utc"),
+    [
+        ("Asia/Kolkata", "at 2027-01-05 03:00:00", "2027-01-04T21:30"),
+        ("Europe/Berlin", "at 2027-03-28 03:00:00", "2027-03-28T01:00"),  # summer time has begun
+        ("Pacific/Auckland", "until 03:00:00", "2027-01-04T14:00"),  # it is 5 January there
+    ],
+)
+def test_the_hubs_times_are_given_in_this_machines_zone(zone, on_hub, in_utc) -> None:
+    rules = Path("/usr/share/zoneinfo", zone)
+    if not rules.exists():
+        pytest.skip("there are no time zones")
+    now = datetime(2027, 1, 4, 12, tzinfo=UTC)
+    offset = now.astimezone(ZoneInfo(zone)).strftime("%z")
+    hub_zone = parse_zone(now.timestamp(), offset, rules.read_bytes())
+    expected = format_time(datetime.fromisoformat(f"{in_utc}Z").timestamp())
+    assert convert_times(on_hub, hub_zone, now.timestamp()) == f"{on_hub.split()[0]} {expected}"
+    for damaged in (b"", rules.read_bytes()[:-3]):
+        assert parse_zone(now.timestamp(), "+0100", damaged).utcoffset(None) == timedelta(hours=1)
+
+
+def test_the_next_run_is_shown_in_this_machines_zone(trained, hierfl) -> None:
+    write_program(trained.folder / "hub/bin/date", 'TZ=EAST-14 exec /bin/date "$@"')
+    trained.write_pause(1, awaited=["run 2, which begins at 2031-01-05 03:00:00"])
+    due = datetime(2031, 1, 4, 13, tzinfo=UTC).timestamp()
+    assert f"which begins at {format_time(due)}\n" in hierfl(*STATUS).out
+
+
+def test_a_nodes_advice_gets_the_owners_arguments(trained, hierfl) -> None:
+    write_file(trained.begin_run(2) / "logs/failure.txt", f"it does not fit\n{NEW_RUN_ADVICE}")
+    Path("tree.yaml").rename("my tree.yaml")
+    text = hierfl("deploy", "status", "my tree.yaml").out
+    assert "`hierfl deploy train 'my tree.yaml' --fresh`" in text

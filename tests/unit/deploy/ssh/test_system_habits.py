@@ -192,3 +192,17 @@ def test_a_carriage_return_cannot_overwrite_the_nodes_name_in_logs(shelf, hierfl
     done = hierfl("deploy", "logs", "tree.yaml")
     (line,) = [line for line in done.out.split("\n") if "all is well" in line]
     assert "\r" not in line and "pi-1" in line.partition("cloud:")[0]
+
+
+def test_a_machine_gets_at_most_one_password_of_other_machines(shelf, hierfl, monkeypatch) -> None:
+    names = [*UNITS]
+    for name in names:
+        require_password(shelf.folder / name / "bin", f"password of {name}")
+
+    def type_right_password(question: str, **_) -> str:
+        return next(f"password of {name}" for name in names if name in question)
+
+    monkeypatch.setattr("typer.prompt", type_right_password)
+    monkeypatch.setattr("sys.stdin", type("Terminal", (io.StringIO,), {"isatty": lambda _: True})())
+    assert hierfl(*STATUS).code == 0
+    assert max(len(read_failures(shelf.folder / name / "bin")) for name in names) <= 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 
@@ -122,25 +123,101 @@ def test_a_single_run_is_kept_when_it_is_trained_again(shelf, play, hierfl) -> N
     done = hierfl(*TRAIN)
     assert done.code == 0 and "accuracy 80.00%" in done.out
     assert "a0000" in (shelf.runs.with_name("site.earlier-1") / "best.safetensors").read_text()
-    assert shelf.read_systemctl_calls("hub")[1:] == [
-        "restart hierfl-cloud.service",
-        "restart hierfl-edge@hall.service",
+    assert shelf.read_systemctl_calls("pi-2") == [
+        "stop hierfl-device@pi-2.service",
+        "enable --quiet hierfl-device@pi-2.service",
+        "start hierfl-device@pi-2.service",
     ]
-    assert shelf.read_systemctl_calls("pi-2") == ["restart hierfl-device@pi-2.service"]
 
 
-def test_a_flower_app_is_followed_but_not_started_over(shelf, play, hierfl) -> None:
+@pytest.mark.parametrize(
+    ("run", "aside", "next_run"), [(".", "site.earlier-1", "."), (1, "site/1", 2)]
+)
+def test_an_unfinished_run_is_set_aside_whole(shelf, play, hierfl, run, aside, next_run) -> None:
+    if run == ".":
+        shelf.run_once_only()
+    write_file(shelf.begin_run(run, 12) / "checkpoints/cloud.12.state", "so far")
+    shelf.set_unit("hub", "hierfl-cloud", ActiveState="inactive")  # the owner has stopped it
+
+    def train() -> None:
+        assert [path.name for path in (shelf.runs / str(next_run)).glob("[!.]*")] == []
+        shelf.finish_run(next_run, describe_model("b"), best=0.8)
+
+    systemctl = shelf.folder / "bin/systemctl"
+    start = 'if [ "$1" = start ]; then sed -i s/inactive/active/ "$PI"/systemd/*; fi'
+    write_program(systemctl, f"{start}\n{systemctl.read_text()}")
+    play(train)
+    done = hierfl(*TRAIN, "--fresh")
+    assert done.code == 0 and "accuracy 80.00%" in done.out
+    assert f"The last run stays in {shelf.runs.parent / aside} on hub" in done.out
+    assert (shelf.runs.parent / aside / "checkpoints/cloud.12.state").read_text() == "so far"
+
+
+def test_a_device_that_has_missed_the_start_is_started(shelf, play, hierfl) -> None:
+    shelf.run_once_only()
+    run = shelf.begin_run(".")
+    shelf.set_unit("pi-1", "hierfl-device@pi-1", ActiveState="inactive", ExecMainStatus=0)
+    play(lambda: shelf.finish_run(".", describe_model("a")))
+    with hold_lock(run / ".lock", "the run"):
+        assert hierfl(*TRAIN).code == 0
+    assert shelf.read_systemctl_calls("pi-1") == ["start hierfl-device@pi-1.service"]
+    assert not shelf.read_systemctl_calls("pi-2")
+
+
+@pytest.mark.parametrize(
+    ("option", "difference"),
+    [
+        ("algorithm.lr=0.05", "algorithm.lr is 0.05, was "),
+        ("quorum.step_timeout=7", "quorum.step_timeout is 7.0, was "),
+        ("repeat=null", "repeat is null, was absent"),
+        ("edges.hall.devices=[pi-1, pi-2, pi-3]", '"pi-3"], was ["pi-1", "pi-2"]'),
+    ],
+)
+def test_other_settings_are_named_and_not_ignored(trained, hierfl, option, difference) -> None:
+    done = hierfl(*TRAIN, "--set", option)
+    assert done.code == 2 and difference in done.err
+    assert f"{shlex.join(['hierfl', *TRAIN, '--set', option, '--apply'])}\n" in done.err
+    assert not (trained.runs / ".run-request.json").exists()
+
+
+def test_other_code_is_named_also_on_a_single_machine(trained, play, hierfl, monkeypatch) -> None:
+    monkeypatch.syspath_prepend(Path.cwd())
+    Path("shelf_net.py").write_text("import shelf_layers\n")
+    Path("shelf_layers.py").write_text("WIDTH = 8\n")
+    Path("tree.yaml").write_text(Path("tree.yaml").read_text().replace("mlp", "shelf_net:build"))
+    trained.install_topology()
+    write_file(trained.folder / "pi-2/config/code/shelf_layers.py", "WIDTH = 4\n")
+    done = hierfl(*TRAIN)
+    assert done.code == 2 and "installed on pi-2:\n  shelf_layers.py has changed\n" in done.err
+
+    Path("shelf_net.py").unlink()  # as on a computer that has only the two YAML files
+    play(lambda: trained.finish_run(2, describe_model("b", "a")))
+    done = hierfl(*TRAIN)
+    assert done.code == 0 and "code is not compared" in done.err
+
+
+def test_a_start_model_counts_only_if_the_hub_would_use_it(trained, play, hierfl) -> None:
+    hierfl("deploy", "fetch", "tree.yaml", "--out", "own")
+    other = trained.store_model("pi-1", "other.model", describe_model("z", "y"))
+    done = hierfl(*TRAIN, "--set", f"start_from={other}")
+    assert done.code == 2 and "whose model the hub does not have" in done.err
+    play(lambda: trained.finish_run(2, describe_model("b", "a")))
+    assert hierfl(*TRAIN, "--set", "start_from=own").code == 0
+
+
+def test_a_flower_app_starts_over_only_with_a_copy_of_its_files(shelf, play, hierfl) -> None:
     app = Path(__file__).parents[4] / "examples/flower-app"
     tree = TREE.replace("model: mlp\ndata: {dataset: digits}", f"app: {{path: {app}}}")
     Path("tree.yaml").write_text(tree)
+    shelf.install_topology()
     play(lambda: shelf.finish_run(".", describe_model("a")))
     done = hierfl(*TRAIN)
     assert done.code == 0 and "The run is finished. accuracy 50.00%" in done.out
+    saved = write_file(shelf.folder / "hub/state/work/cloud/out/final.pt", "first")
+    for time, file in enumerate([shelf.runs / "config.yaml", saved, shelf.runs / "summary.json"]):
+        os.utime(file, (time + 1, time + 1))
     done = hierfl(*TRAIN)
     assert done.code == 2 and "the Flower app's run is finished" in done.err
-
-
-def test_the_hub_and_not_the_local_topology_says_whether_runs_repeat(trained, play, hierfl) -> None:
-    trained.run_once_only()
-    play(lambda: trained.finish_run(2, describe_model("b", "a")))
-    assert hierfl(*TRAIN).code == 0 and (trained.runs / "1/summary.json").exists()
+    play(lambda: shelf.finish_run(".", describe_model("b")))
+    assert hierfl(*done.err.split("hierfl ")[-1].split()).code == 0
+    assert shelf.runs.with_name("site.earlier-1").joinpath("app-files/out/final.pt").exists()

@@ -1,0 +1,136 @@
+"""Tells whether two deployments belong to the same federation.
+
+A federation has no identifier that could be lost with a laptop. It has four traits instead, and
+stays itself while only one of them changes at a time.
+"""
+
+from __future__ import annotations
+
+import getpass
+import hashlib
+import json
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+import yaml
+from pydantic import BaseModel
+
+from hierfl.config import CLOUD, Config
+from hierfl.config.digest import HASH_HEX_DIGITS
+from hierfl.tls.identity import CA_FILE_STEM
+
+_DEFAULT_NAME = Config.model_fields["name"].default
+
+
+class FederationIdentity(BaseModel, frozen=True):
+    """The traits of a federation; a hash is "" if its trait is not known.
+
+    Attributes:
+        name: the topology's `name`.
+        nodes: a hash of the names and addresses of all nodes.
+        authority: a hash of the CA's certificate.
+        origin: a hash of the computer, the user and the folder from which it was installed.
+    """
+
+    name: str
+    nodes: str
+    authority: str = ""
+    origin: str = ""
+
+    def list_differences(self, other: FederationIdentity) -> list[str]:
+        """Return the names of the traits that differ.
+
+        The origin tells apart the federations whose topologies have no `name`. It does not count
+        if the name and the CA are the same, or the name is one that the owner has chosen.
+        """
+        has_same_name = self.name == other.name
+        authorities = {self.authority, other.authority}
+        if has_same_name:
+            has_same_authority = bool(self.authority) and len(authorities) == 1
+            counts_origin = self.name == _DEFAULT_NAME and not has_same_authority
+        else:
+            counts_origin = bool(self.origin and other.origin)
+        differs = {
+            "name": not has_same_name,
+            "CA": len(authorities - {""}) > 1,
+            "nodes": self.nodes != other.nodes,
+            "project folder": counts_origin and self.origin != other.origin,
+        }
+        return [trait for trait in differs if differs[trait]]
+
+    def is_same(self, other: FederationIdentity) -> bool:
+        """Return whether both are one federation, which holds if at most one trait differs."""
+        return len(self.list_differences(other)) <= 1
+
+
+def identify_federation(config: Config) -> FederationIdentity:
+    """Return the identity of a topology on this machine, which need not have the certificates."""
+    certificate = b""
+    if config.security.certs is not None:
+        with suppress(OSError):
+            certificate = (config.security.certs / f"{CA_FILE_STEM}.crt").read_bytes()
+    user = ""
+    with suppress(OSError, KeyError, ImportError):  # a container's user may have no name
+        user = getpass.getuser()
+    folder = (config.folder or Path.cwd()).resolve()
+    return FederationIdentity(
+        name=config.name,
+        nodes=_hash_nodes(config.model_dump(mode="json", include={"cloud", "edges"})),
+        authority=hash_certificate(certificate),
+        origin=_hash_plain_data([socket.gethostname(), user, str(folder)]),
+    )
+
+
+@lru_cache(maxsize=16)  # most hosts have the same text
+def identify_topology(text: str) -> FederationIdentity | None:
+    """Return the name and nodes of a stored topology as an identity; None if it has no name."""
+    tree = parse_stored_topology(text)
+    if "name" not in tree:
+        return None
+    return FederationIdentity(name=str(tree["name"]), nodes=_hash_nodes(tree))
+
+
+def parse_stored_topology(text: str) -> dict[str, Any]:
+    """Return the keys of a topology from a host as plain data; {} if the text is damaged."""
+    with suppress(yaml.YAMLError, RecursionError, ValueError):
+        if isinstance(tree := yaml.safe_load(text), dict):
+            return tree
+    return {}
+
+
+def list_stored_nodes(tree: Mapping[str, Any]) -> list[str]:
+    """Return the names of all nodes in the result of `parse_stored_topology`."""
+    names = [CLOUD]
+    with suppress(KeyError, TypeError, AttributeError):
+        for edge in _iter_edges(tree):
+            devices = edge.get("devices")
+            names += [edge["name"], *(devices if isinstance(devices, list) else ())]
+    return [*map(str, names)]
+
+
+def hash_certificate(certificate: bytes) -> str:
+    """Return the value of `FederationIdentity.authority`; Git may have changed the line ends."""
+    return _hash_plain_data(certificate.decode(errors="replace").split()) if certificate else ""
+
+
+def _hash_nodes(tree: Mapping[str, Any]) -> str:
+    with suppress(KeyError, TypeError, AttributeError):
+        edges = [
+            [edge["name"], edge["address"], edge.get("devices") or []] for edge in _iter_edges(tree)
+        ]
+        return _hash_plain_data([tree["cloud"]["address"], edges])
+    return ""
+
+
+def _iter_edges(parent: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    for edge in parent.get("edges") or ():
+        yield edge
+        yield from _iter_edges(edge)
+
+
+def _hash_plain_data(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, default=str).encode()).hexdigest()[:HASH_HEX_DIGITS]

@@ -1,0 +1,165 @@
+"""The one check of whose federation a machine has, which precedes every action on that machine."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from hierfl.config.yaml_dialect import format_inline_value
+from hierfl.deploy.ssh.federation_identity import (
+    FederationIdentity,
+    hash_certificate,
+    identify_topology,
+)
+from hierfl.deploy.ssh.inventory import InventoryHost
+from hierfl.deploy.ssh.machine_record import (
+    FederationResults,
+    MachineRecord,
+    get_record_path,
+    parse_machine_record,
+)
+from hierfl.deploy.ssh.scripts import build_script_call, group_lines
+from hierfl.deploy.ssh.ssh import RemoteShell
+from hierfl.deploy.ssh.units import UNIT_ROLES, get_unit_file_path
+from hierfl.errors import RunFailed
+from hierfl.quoting import format_shell_command
+
+SAME_FEDERATION_ADVICE = "If it is this federation after several changes, install with --adopt."
+
+
+@dataclass(frozen=True)
+class MachineOwner:
+    """Whose federation a machine has.
+
+    Attributes:
+        record: the machine's record; None for a new machine, or one of a release up to 0.11.0.
+        config: the `paths.config` of the installed units; without units, that of the hosts file.
+        topology: the text of the topology in that folder; "": there is none.
+        installed: the federation whose units the machine has; None: it has none.
+        unit_files: the paths of the unit files that exist.
+        started_units: the names of the units that `--apply` has started.
+        runs_folder: the run folder of the cloud's unit; "": there is none.
+    """
+
+    record: MachineRecord | None
+    config: str
+    topology: str
+    installed: FederationIdentity | None
+    unit_files: Sequence[str]
+    started_units: Sequence[str]
+    runs_folder: str
+
+    @classmethod
+    def from_lines(cls, lines: Mapping[str, Sequence[str]]) -> MachineOwner:
+        """Return the owner, given the grouped lines of print_owner.sh.
+
+        Raises:
+            HierflError: if the record cannot be read.
+        """
+
+        def decode(kind: str) -> bytes:
+            return base64.b64decode("".join(lines[kind]))
+
+        record = parse_machine_record(decode("record")) if lines["record"] else None
+        topology = decode("topology").decode(errors="replace")
+        installed = None
+        if lines["unit_file"] or lines["started_unit"]:
+            recorded = record.federations[-1].identity if record and record.federations else None
+            installed = _identify_installed_files(topology, decode("authority"), recorded)
+        config = "".join(lines["config"])
+        runs = "".join(lines["unit_runs"][:1])
+        return cls(
+            record, config, topology, installed, lines["unit_file"], lines["started_unit"], runs
+        )
+
+    @property
+    def federations(self) -> list[FederationResults]:
+        """The federations in the record, the last one to be installed last."""
+        return self.record.federations if self.record else []
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether the record has the installed federation as it is."""
+        return any(last.identity == self.installed for last in self.federations[-1:])
+
+    def is_last_user(self, identity: FederationIdentity) -> bool:
+        """Return False if another federation is installed, or else was the last to be installed."""
+        recorded = (last.identity for last in self.federations[-1:])
+        return (self.installed or next(recorded, identity)).is_same(identity)
+
+    def list_foreign_paths(self, identity: FederationIdentity) -> set[str]:
+        """Return the run folders and the STATE/nodes/NAME that the record gives only to others."""
+        own = set[str]()
+        foreign = set[str]()
+        for results in self.federations:
+            paths = own if results.identity.is_same(identity) else foreign
+            paths.update(results.runs, results.nodes)
+        return foreign - own
+
+    def check_federation(
+        self, identity: FederationIdentity, host: InventoryHost, may_rename: bool = False
+    ) -> None:
+        """Raise RunFailed unless the machine has no units, or those of this federation.
+
+        Args:
+            identity: the federation that is to act on the machine.
+            host: the machine in that federation's hosts file.
+            may_rename: whether the action gives the federation a new name, as `--apply` does.
+        """
+        installed = self.installed or identity
+        if installed.name != identity.name and not may_rename:
+            option = format_shell_command("--set", f"name={format_inline_value(installed.name)}")
+            raise RunFailed(
+                f"this machine has the federation {installed.name}, not {identity.name}",
+                f"Give the topology of {installed.name}. If you have renamed it, add {option}",
+            )
+        if not installed.is_same(identity):
+            *first, last = installed.list_differences(identity)
+            raise RunFailed(
+                f"this machine has nodes of another federation, {installed.name}, which differs "
+                f"in its {', '.join(first)} and {last}",
+                "A machine runs one federation at a time, so its owner must remove that one first."
+                f"\n{SAME_FEDERATION_ADVICE}",
+            )
+        self.check_config_folder(host)
+
+    def check_config_folder(self, host: InventoryHost) -> None:
+        """Raise RunFailed if the machine's units use another `paths.config` than the hosts file."""
+        if self.config != host.paths.config:
+            raise RunFailed(
+                f"this machine has the units of a deployment in {self.config}",
+                "A machine can have one deployment. To look after that one or remove it, give "
+                f"this host\n`paths: {{config: {self.config}}}`.",
+            )
+
+
+def _identify_installed_files(
+    topology: str, certificate: bytes, recorded: FederationIdentity | None
+) -> FederationIdentity | None:
+    """Return the federation of a machine's units.
+
+    The files have the last word, since a release without a record may have replaced them, and an
+    interrupted `--apply` may not have. Only the record knows the origin.
+    """
+    found = identify_topology(topology)
+    if found is None:
+        return recorded
+    found = found.model_copy(update={"authority": hash_certificate(certificate)})
+    with_origin = found.model_copy(update={"origin": recorded.origin if recorded else ""})
+    return with_origin if recorded and recorded.is_same(with_origin) else found
+
+
+def list_owner_arguments(host: InventoryHost) -> list[str]:
+    """Return the arguments of print_owner.sh."""
+    return [host.paths.config, get_record_path(), " ".join(map(get_unit_file_path, UNIT_ROLES))]
+
+
+def read_machine_owner(remote: RemoteShell, host: InventoryHost) -> MachineOwner:
+    """Ask a machine whose federation it has.
+
+    Raises:
+        HierflError: if the machine cannot be reached, or its record cannot be read.
+    """
+    script = build_script_call("print_owner.sh", *list_owner_arguments(host))
+    return MachineOwner.from_lines(group_lines(remote.read_output(script)))

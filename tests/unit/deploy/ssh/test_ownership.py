@@ -1,0 +1,280 @@
+"""`hierfl deploy` touches only what it has made, and only for the federation that asks."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import stat
+from pathlib import Path
+
+import pytest
+import yaml
+
+from hierfl.cli.run_context import load_resolved_config
+from hierfl.config.digest import hash_run_values
+from hierfl.deploy.ssh.federation_identity import FederationIdentity
+from hierfl.deploy.ssh.machine_record import get_record_path
+from tests.unit.deploy.ssh.shelf import write_file
+
+pytestmark = [
+    pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to users"),
+    pytest.mark.medium,
+]
+
+
+class Student:
+    """A project folder whose topology has no `name`, with all nodes on the one machine."""
+
+    def __init__(self, folder: Path, host, hierfl, device: str) -> None:
+        self.folder = folder
+        self.paths = host.paths
+        self._hierfl = hierfl
+        self.tree = {"model": "mlp", "data": {"dataset": "digits"}, "security": {"certs": "certs"}}
+        self.tree["cloud"] = {"address": "127.0.0.1:4700"}
+        self.tree["edges"] = [
+            {"name": f"{device}-edge", "address": "127.0.0.1:4701", "devices": [device]}
+        ]
+        self.host = host.model_dump(mode="json", exclude_unset=True)
+        self.host |= {
+            "nodes": ["cloud", f"{device}-edge", device],
+            "python": str(folder.parent / "bin/python"),
+        }
+        self.device = device
+        self.make_keys()
+
+    def make_keys(self) -> None:
+        shutil.rmtree(self.folder / "certs", ignore_errors=True)
+        tree = write_file(self.folder / "tree.yaml", yaml.safe_dump(self.tree))
+        assert self._hierfl("certs", tree, "--out", self.folder / "certs").code == 0
+
+    def deploy(self, *words):
+        write_file(self.folder / "hosts.yaml", yaml.safe_dump({"hosts": [self.host]}))
+        tree = write_file(self.folder / "tree.yaml", yaml.safe_dump(self.tree))
+        return self._hierfl("deploy", tree, *words)
+
+    def train(self) -> list[Path]:
+        """Install the federation, and write what its nodes would; return these files."""
+        done = self.deploy("--apply")
+        assert done.code == 0, done.err
+        unit = Path(get_record_path()).with_name("hierfl-cloud.service").read_text()
+        run = Path(unit.split("--out ")[1].split()[0])
+        model = Path(self.paths.nodes, f"{self.device}.model")
+        files = [run / "config.yaml", run / "latest.safetensors"]
+        files += [model / "model.json", model / "model.safetensors"]
+        for file in files:
+            write_file(file, yaml.safe_dump(self.tree) if file.suffix == ".yaml" else {})
+        for path in (run, model, *files):
+            shutil.chown(path, self.host["user"])
+        for folder in (run.parent, model.parent):
+            if folder.stat().st_uid == 0:
+                shutil.chown(folder, self.host["user"])
+        return files
+
+
+@pytest.fixture
+def students(host, hierfl, tmp_path, monkeypatch) -> tuple[Student, Student]:
+    monkeypatch.chdir(tmp_path)
+    write_file(tmp_path / "bin/python", "#!/bin/sh\necho python 0\n").chmod(0o755)
+    return tuple(Student(tmp_path / name, host, hierfl, name) for name in ("first", "second"))
+
+
+def describe_paths(*folders: str) -> dict[Path, tuple]:
+    """Return the owner, the mode and the content of everything at and below some folders."""
+    paths = [path for folder in map(Path, folders) for path in (folder, *folder.rglob("*"))]
+    return {
+        path: (
+            path.stat().st_uid,
+            stat.S_IMODE(path.stat().st_mode),
+            path.is_file() and path.read_bytes(),
+        )
+        for path in paths
+        if path.exists()
+    }
+
+
+def test_a_purge_leaves_the_owners_folders_as_they_were(students) -> None:
+    student = students[0]
+    paths = student.paths
+    for name in ("work/thesis/a.tex", "nodes/notes.txt", "nodes/first.txt", "runs/demo-0123abcd/x"):
+        write_file(Path(paths.state, name), name)
+    for name in ("notes.txt", "code/mine.py", "certs/other.key"):
+        write_file(Path(paths.config, name), name)
+    for folder in (paths.nodes, paths.runs):
+        os.chown(folder, 1000, 1000)
+        Path(folder).chmod(0o1777)
+    os.chown(paths.state, 1000, 1000)
+    Path(paths.config).chmod(0o775)
+    before = describe_paths(paths.state, paths.config)
+    student.train()
+    assert describe_paths(paths.state, paths.config).items() > before.items()
+    done = student.deploy("remove", "--purge", "--yes")
+    assert done.code == 0 and "nodes/notes.txt" in done.out
+    assert describe_paths(paths.state, paths.config) == before
+    assert not Path(get_record_path()).exists()
+
+
+def test_a_purge_leaves_nothing_on_a_new_machine(students, tmp_path) -> None:
+    student = students[0]
+    student.paths = student.paths.model_copy(update={"state": str(tmp_path / "disk/a/state")})
+    student.host["paths"] = student.paths.model_dump()
+    student.train()
+    assert student.deploy("remove").code == 0
+    assert student.deploy("fetch", "--out", "out").code == 0 and Path("out/1/config.yaml").exists()
+    assert student.deploy("remove", "--purge", "--yes").code == 0
+    assert not describe_paths(tmp_path / "disk", student.paths.config, get_record_path())
+
+
+@pytest.mark.parametrize(
+    ("file", "mode", "problem"),
+    [
+        ("state/.ssh/authorized_keys", 0o700, "the user nobody cannot enter"),
+        ("state/nodes/notes.txt", 0o755, "the user nobody cannot write to"),
+        ("state/nodes/first.model/mine", 0o777, "has not made"),
+        ("config/topology.yaml", 0o755, "has not made"),
+    ],
+)
+def test_what_is_in_the_way_is_refused_before_any_change(
+    students, tmp_path, file, mode, problem
+) -> None:
+    student = students[0]
+    assert student.deploy("--apply").code == 0 and student.deploy("remove").code == 0
+    write_file(Path(get_record_path()), {"format": 1})  # so that nothing is inferred
+    write_file(tmp_path / file, "mine")
+    for folder in Path(file).parents[:-1]:
+        (tmp_path / folder).chmod(mode)
+    watched = (student.paths.state, student.paths.config, get_record_path())
+    before = describe_paths(*watched)
+    done = student.deploy("--apply")
+    assert done.code == 1 and problem in done.err and "`paths." in done.err
+    assert describe_paths(*watched) == before
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--apply",
+        "train",
+        "train --fresh",
+        "fetch --out out",
+        "logs",
+        "stop",
+        "start",
+        "remove --purge --yes",
+    ],
+)
+def test_no_action_touches_another_federation(students, tmp_path, words) -> None:
+    first, second = students
+    first.train()
+    watched = (first.paths.state, first.paths.config, get_record_path())
+    before = describe_paths(*watched)
+    (log := tmp_path / "bin/systemctl.log").write_text("")
+    done = second.deploy(*words.split())
+    assert done.code == 1 and "another federation" in done.err
+    assert describe_paths(*watched) == before and not Path("out").exists()
+    assert {line.split()[0] for line in log.read_text().splitlines()} <= {"show", "is-enabled"}
+
+
+def test_each_keeps_what_it_has_left_while_the_other_has_the_machine(students) -> None:
+    first, second = students
+    first_files = first.train()
+    assert first.deploy("remove").code == 0
+    assert second.deploy("fetch", "--out", "out").code == 1
+    assert "run " not in second.deploy("status").out
+    assert second.deploy("remove", "--purge", "--yes").code == 0
+    second_files = second.train()
+    assert all(file.exists() for file in first_files)
+
+    first.host["nodes"], nodes = [], first.host["nodes"]  # a line that was left in the hosts file
+    assert "another federation" in first.deploy("--apply").err
+    first.host["nodes"] = nodes
+    assert first.deploy("fetch", "--out", "out").code == 0
+    assert "first-edge" in Path("out/1/config.yaml").read_text() and not Path("out/2").exists()
+    assert first.deploy("remove", "--purge", "--yes").code == 0
+    assert not any(file.exists() for file in first_files)
+    assert all(file.exists() for file in second_files)
+    assert "nothing to change" in second.deploy("--apply").out
+
+
+def test_nodes_do_not_replace_the_models_that_another_federation_has_left(students) -> None:
+    first, second = students
+    first.train()
+    first.deploy("remove")
+    second.tree["edges"][0]["devices"] = ["first"]
+    second.host["nodes"][2] = "first"
+    second.make_keys()
+    done = second.deploy("--apply")
+    assert done.code == 1 and "has left" in done.err and "first.model" in done.err
+
+
+def test_a_federation_stays_itself_through_one_change_after_another(students, tmp_path) -> None:
+    student = students[0]
+    files = student.train()
+    student.make_keys()
+    assert student.deploy("--apply").code == 0
+    student.tree["edges"][0]["devices"].append("new-pi")
+    assert student.deploy("--apply").code == 0
+    student.folder = student.folder.rename(tmp_path / "new-laptop")
+    assert student.deploy("--apply").code == 0
+
+    student.folder = student.folder.rename(tmp_path / "third-laptop")
+    student.make_keys()
+    assert "--adopt" in student.deploy("--apply").err
+    assert student.deploy("--apply", "--adopt").code == 0
+    assert student.deploy("remove", "--purge", "--yes").code == 0
+    assert not any(file.exists() for file in files)
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "is_same"),
+    [
+        ("demo", {"nodes": "b", "origin": "b"}, True),
+        ("demo", {"authority": "b", "origin": "b"}, False),
+        ("demo", {"authority": "", "nodes": "b", "origin": "b"}, False),
+        ("site", {"authority": "b", "origin": "b"}, True),
+        ("site", {"authority": "b", "nodes": "b"}, False),
+        ("site", {"name": "other"}, True),
+        ("site", {"name": "other", "origin": "b"}, False),
+    ],
+)
+def test_which_changes_leave_a_federation_itself(name, changes, is_same) -> None:
+    before = FederationIdentity(name=name, nodes="a", authority="a", origin="a")
+    now = before.model_copy(update=changes)
+    assert before.is_same(now) == now.is_same(before) == is_same
+
+
+@pytest.mark.parametrize(
+    ("content", "remedy"), [("{", "Delete that file"), ({"format": 99}, "Upgrade")]
+)
+def test_an_unreadable_record_stops_every_change(students, content, remedy) -> None:
+    files = students[0].train()
+    write_file(Path(get_record_path()), content)
+    done = students[0].deploy("remove", "--purge", "--yes")
+    assert done.code == 1 and remedy in done.err and all(file.exists() for file in files)
+
+
+def test_changed_code_begins_another_run_and_an_upgrade_none(students, monkeypatch) -> None:
+    student = students[0]
+    monkeypatch.syspath_prepend(student.folder)
+    student.tree["model"] = "owned_net:build"
+    net = write_file(student.folder / "owned_net.py", "WIDTH = 8\n")
+    first = student.train()[0].parent
+    net.write_bytes(b"WIDTH = 8\r\n")  # as Git on Windows has it
+    assert "another run" not in student.deploy("--apply").out
+    net.write_text("WIDTH = 9\n")
+    text = student.deploy("--apply").out
+    assert "the changed code (owned_net.py) begins another run" in text
+    assert f"the earlier run stays in {first}" in text
+    second = student.train()[0].parent
+
+    # 0.11.0 has named the folder after the settings alone, and has written no record.
+    config = load_resolved_config(student.folder / "tree.yaml", [])
+    former = second.rename(second.with_name(f"demo-{hash_run_values(config)[:8]}"))
+    unit = Path(get_record_path()).with_name("hierfl-cloud.service")
+    unit.write_text(unit.read_text().replace(str(second), str(former)))
+    Path(get_record_path()).unlink()
+    for _ in range(2):
+        assert student.deploy("--apply").code == 0 and f"--out {former} " in unit.read_text()
+    assert str(former) in json.loads(Path(get_record_path()).read_text())["federations"][-1]["runs"]
+    net.write_text("WIDTH = 10\n")
+    assert f"the earlier run stays in {former}" in student.deploy("--apply").out
