@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.edited_project import MISMATCH, write_network
+from tests.system.edited_project import write_network
 from tests.system.lab_federation import Federation, by_host
 from tests.system.lab_package import build_wheel, pin_installed_torch
 from tests.system.machines import PYTHON, Lab, Machine, why_not
@@ -155,9 +155,11 @@ def test_a_package_changes_and_crashes(lab: Lab, tmp_path: Path, wheel: Path) ->
     federation.write()
     topology = "/etc/hierfl/topology.yaml changed"
     again = federation.apply(*package)
-    assert again["hub"] == [
+    assert [line.partition(" /var/lib/hierfl/runs/")[0] for line in again["hub"]] == [
         topology,
         "/etc/systemd/system/hierfl-cloud.service changed",
+        "the changed settings begin another run, in",
+        "the earlier run stays in",
         "hierfl-cloud restarted",
     ]
     assert again["kitchen"] == [topology, "hierfl-edge@east restarted"]
@@ -179,6 +181,7 @@ def test_a_package_changes_and_crashes(lab: Lab, tmp_path: Path, wheel: Path) ->
     assert moved["attic"] == [
         "hierfl-device@east-0 stopped: it no longer belongs to this host",
         *(f"{CERTS}/{name} removed" for name in ("ca.crt", "east-0.crt", "east-0.key")),
+        "/etc/hierfl/topology.yaml removed",
         "/etc/systemd/system/hierfl-device@.service removed",
     ]
     assert not held(attic) and "east-0.key" in held(kitchen)
@@ -199,9 +202,6 @@ def test_a_strict_umask_of_sudo_leaves_a_usable_installation(lab, tmp_path, whee
     hub, kitchen, _ = lab.machines.values()
     kitchen.add_user("pi")
     (kitchen.root / "etc/sudoers.d/strict").write_text("Defaults umask=0027\n")
-    kitchen.run(
-        "sh", "-c", "umask 027; /usr/local/bin/python3 -m venv /opt/hierfl"
-    ).check_returncode()
     federation.hosts["kitchen"] |= {"ssh": f"pi@{kitchen.address}", "python": None}
     federation.write()
     package = "--wheel", str(wheel), "--constraints", str(pin_installed_torch(tmp_path))
@@ -226,10 +226,9 @@ def test_a_deployment_of_an_edited_model_keeps_the_unfinished_run(lab: Lab, tmp_
     (file,) = hub.root.glob("var/lib/hierfl/runs/*/metrics.jsonl")
     before = file.read_text()
     write_network(tmp_path, 8)
-    federation.deploy("--apply")
-    hub.wait("systemctl", "is-failed", "hierfl-cloud")
-    logs = lab.hierfl("deploy", "logs", str(federation.topology), "--hosts", str(federation.file))
-    assert MISMATCH in logs.stdout
+    assert "the changed code (nets.py) begins another run" in "".join(federation.apply()["hub"])
+    trained(hub)
+    assert file.read_text() == before
     write_network(tmp_path)
     federation.apply()
     assert trained(hub) == federation.memory() and file.read_text().startswith(before)
