@@ -21,7 +21,7 @@ from hierfl.errors import ConfigError
 from hierfl.experiments.code_versions import describe_code_versions, exclude_other_code
 from hierfl.experiments.figure import PLOT_FILE, write_sweep_plot
 from hierfl.experiments.limited_weights import describe_limited_weights
-from hierfl.experiments.partial_metrics import describe_partial_metrics
+from hierfl.experiments.partial_metrics import describe_final_gap, describe_partial_metrics
 from hierfl.experiments.rate_notes import describe_rate_at_grid_end
 from hierfl.experiments.settings import expand_grid, hide_grid_secrets
 from hierfl.experiments.table import (
@@ -255,9 +255,10 @@ def _format_overrides(setting: Mapping[str, str]) -> list[str]:
     return [f"{key}={value}" for key, value in setting.items()]
 
 
-def _compute_rank_key(trial: ExperimentTrial) -> tuple[float, float]:
-    """Return a trial's sort key (metric, loss), with the metric's sign so that smaller is better.
+def _compute_rank_key(trial: ExperimentTrial) -> tuple[bool, float, float]:
+    """Return a trial's sort key: whether its metric is incomplete, the metric, and the loss.
 
+    The metric's sign makes smaller better. Runs whose metrics lack devices sort after the others.
     Failed runs, and runs without a finite value, sort last.
     """
     final_metrics = read_final_metrics(trial)
@@ -265,6 +266,7 @@ def _compute_rank_key(trial: ExperimentTrial) -> tuple[float, float]:
     value = final_metrics.get(metric)
     loss = final_metrics.get(LOSS)
     return (
+        value is None or bool(describe_final_gap(trial)),
         math.inf if value is None else -value if is_higher_better(trial) else value,
         math.inf if loss is None else loss,
     )

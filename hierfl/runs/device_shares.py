@@ -123,6 +123,8 @@ def describe_unheard_data(
     data = sum(shares[name].data_share or 0.0 for name in names)
     size = f", with {min(data, 1):.0%} of the data," if data else ""
     ballots = f"only {counted:.0%} of its" if len(names) == 1 else f"at most {counted:.0%} of their"
+    if not counted:
+        ballots = "none of its" if len(names) == 1 else "none of their"
     remedy = describe_waiting_remedy(config)
     if any(missed.get(name) for name in names):  # the cloud cannot tell why a device was absent
         remedy += " If a node was off, train again while it is on."
@@ -149,4 +151,7 @@ def describe_waiting_remedy(config: Config, is_evaluation: bool = False) -> str:
         changes.append("raise quorum.round_timeout")
     elif quorum.edges < 1:
         changes.append("set quorum.wait_for_slow_edges to true")
-    return f"To wait for slow nodes, {', and '.join(changes or ['raise quorum.step_timeout'])}."
+    remedy = f"To wait for slow nodes, {', and '.join(changes or ['raise quorum.step_timeout'])}."
+    if quorum.devices < 1 and "step_timeout" not in remedy:
+        remedy += f" If they need over {quorum.step_timeout:g} s, also raise quorum.step_timeout."
+    return remedy

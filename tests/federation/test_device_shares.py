@@ -86,9 +86,17 @@ def test_late_ballots_count_in_the_shares_and_the_warnings_remedy_works(tmp_path
     assert result.device_shares["a"].ballots == 8 * ROUNDS
     assert 2 * ROUNDS <= result.device_shares["d"].ballots <= 3 * ROUNDS
     (warning,) = list_share_warnings(result)
-    assert warning.endswith("remove quorum.late and set quorum.wait_for_slow_devices to true.")
+    assert "remove quorum.late and set quorum.wait_for_slow_devices to true." in warning
     followed = run(tmp_path / "second", *sets, "quorum.wait_for_slow_devices=true")
     assert followed.device_shares["d"].counted_share == 1
+
+
+def test_the_remedy_names_the_timeout_that_a_device_exceeds(tmp_path):
+    sets = (*OWN_DATA, *ONE_EDGE, "speeds={'*': 100ms, d: 60s}")
+    (warning,) = list_share_warnings(run(tmp_path / "first", *sets, "quorum.step_timeout=2"))
+    assert "none of its ballots" in warning and "over 2 s, also raise quorum.step_time" in warning
+    remedy = ("quorum.step_timeout=600", "quorum.wait_for_slow_devices=true")
+    assert run(tmp_path / "second", *sets, *remedy).device_shares["d"].counted_share == 1
 
 
 def test_a_device_misses_nothing_in_rounds_for_which_it_is_not_sampled(tmp_path):

@@ -163,7 +163,7 @@ class Ended(ExperimentTrial):
 
 
 def test_the_metric_of_the_topology_is_what_counts() -> None:
-    def score(metric: str, **figures: float) -> tuple[float, float]:
+    def score(metric: str, **figures: object) -> tuple[bool, float, float]:
         edges = [{"name": "e", "devices": 1}]
         config = make_config({"edges": edges, "evaluate": {"metric": metric, "mode": "max"}})
         return _compute_rank_key(Ended(config, Path(), {}, figures))
@@ -171,6 +171,8 @@ def test_the_metric_of_the_topology_is_what_counts() -> None:
     good, bad = {"recall": 0.9, "accuracy": 0.5, "loss": 2.0}, {"recall": 0.1, "accuracy": 0.6}
     assert score("recall", **good) < score("recall", **bad) < score("recall", loss=1.0)
     assert score("accuracy", **good) > score("accuracy", **bad)
+    partial = score("recall", **good, evaluated_on={"devices": 2, "samples": 20, "missing": 1})
+    assert score("recall", **bad) < partial < score("recall", loss=1.0)
 
 
 @pytest.mark.medium
@@ -183,7 +185,7 @@ def test_the_loss_counts_if_it_is_asked_for(tree: Path, tmp_path: Path) -> None:
             trial = Ended(
                 load_trial_config(file, sets, tmp_path), Path(), {}, {"accuracy": 0.5, "loss": 2}
             )
-            assert _compute_rank_key(trial)[0] == first
+            assert _compute_rank_key(trial)[1] == first
 
 
 @pytest.mark.slow
