@@ -319,7 +319,7 @@ class AdmissionPolicy:
         theirs = ConfigDigest.from_text(hello.plan)
         needs_late_ballots = ours is not None and LATE_BALLOTS_KEY in ours.keys
         if needs_late_ballots and hello.revision < frames.REVISION_COUNTS_LATE_BALLOTS:
-            return f"upgrade hierfl there to 0.12.0, or remove {LATE_BALLOTS_KEY} on all nodes"
+            return f"upgrade hierfl there, or remove {LATE_BALLOTS_KEY} on all nodes"
         if not (ours and theirs and {*ours.find_differing_keys(theirs)} <= {*DERIVED_KEYS}):
             return "use the same topology file on all nodes"
         if hello.revision < frames.REVISION_MASKS_SUMMARIES:  # 0.3.0 knows only one of the keys
