@@ -126,6 +126,23 @@ def test_kills_of_board_gateway_and_edge_leave_the_same_model(site: Site, algori
 
 
 @pytest.mark.slow
+def test_late_ballots_of_a_board_that_is_held_up_count(site: Site) -> None:
+    keys = make_keys(site, name="ef-lion", lr=0.015, rounds=12)
+    keys["edges"][0]["devices"] = ["pi", "b-1", "b-2"]
+    keys["quorum"] = {"devices": 0.6, "late": "count"}
+    site.configure("late", keys)
+    nodes = [site.start("cloud", "cloud"), site.start("edge", "shed", "--launched")]
+    nodes.append(site.start("device", "pi"))
+    boards = [site.start_board("b-1"), site.start_board("b-2", CPYTHON_COMMAND)]
+    site.hold_after_round(2, boards[1])
+    boards[1].send_signal(signal.SIGCONT)
+    site.finish(*boards, *nodes)
+    assert site.has_model("b-1") and site.has_model("b-2")
+    assert all(share["ballots"] >= 12 for share in summary(site.out)["device_shares"].values())
+    assert metrics(site.out)[-1]["accuracy"] > 0.6
+
+
+@pytest.mark.slow
 def test_serial_ports_below_a_region_with_a_reboot(site: Site) -> None:
     terminals = [os.openpty() for _ in range(2)]
     for _, port in terminals:
