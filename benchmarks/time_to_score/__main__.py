@@ -1,6 +1,6 @@
 """Measures the time until the demo's CNN is good on a shelf of small computers.
 
-    sudo chrt --rr 2 .venv/bin/python -m benchmarks.time_to_score [--out FOLDER]
+    sudo chrt --rr 2 .venv/bin/python -m benchmarks.time_to_score [--headline] [--out FOLDER]
 
 1. Echoes check the links, and short real runs check the simulated time. Another real run advises
    the batch sizes of the mixed fleet.
@@ -8,7 +8,8 @@
    with the chosen settings and other seeds, which gives the simulated results.
 3. Each method with Wi-Fi runs with a process for each node, while the workers use the spare time
    of the cores. A run that is not good after 75 s is stopped. On Dirichlet data, Flower's FedAvg
-   and `ef-lion` at its default rate run last, in turn, after the workers' end.
+   and `ef-lion` at its default rate, with and without late ballots, run last, in turn, after the
+   workers' end. `--headline` measures only these rows, and skips the first part.
 4. The tables are printed, and time-to-score.png is drawn.
 
 It needs Linux, Fashion-MNIST, and about two hours on two slow cores. `chrt` keeps other programs
@@ -35,11 +36,9 @@ from benchmarks.time_to_score.real_runs import RealRunner, start_process_manager
 from benchmarks.time_to_score.recipes import FLOWER
 from benchmarks.time_to_score.study import (
     BASELINES,
+    HEADLINE_CELLS,
     LION,
-    METHODS_BY_CELL,
-    REAL_LINK,
     ROWS,
-    UNTUNED_CELL,
     MethodInCell,
     Study,
 )
@@ -82,8 +81,10 @@ def simulate_row(row: MethodInCell, out: Path) -> MethodInCell:
     """Search a row's settings, train with each seed without a network, and return the row."""
     study = Study(out)
     recipe = study.choose_recipe(*row)
-    for seed in SEEDS:
+    for seed in () if recipe.counts_late_ballots else SEEDS:
         study.measure_learning(recipe, row.cell.split, seed)
+        if row.is_headline:
+            study.measure_final_accuracy(recipe, row.cell, seed)
     return row
 
 
@@ -93,38 +94,38 @@ def measure_real_rows(study: Study, rows: list[MethodInCell]) -> None:
         study.measure_real_run(study.choose_recipe(*row), row.cell, seed)
 
 
-def measure_rows(study: Study, out: Path) -> None:
-    """Simulate all rows, and run each real row as soon as its settings are known."""
+def measure_rows(study: Study, rows: list[MethodInCell], out: Path) -> None:
+    """Simulate the rows, and run each real row as soon as its settings are known."""
     # Later searches begin at earlier results, and the two kinds of FedAvg share their trials, so
     # each worker keeps to its own algorithms.
     finished = SimpleQueue[MethodInCell | BaseException]()
     with start_worker() as fedavg_worker, start_worker() as other_worker:
-        for row in sorted(ROWS, key=lambda row: row.method.variant == "tuned"):
+        for row in sorted(rows, key=lambda row: row.method.variant == "tuned"):
             worker = fedavg_worker if row.method in BASELINES else other_worker
             worker.apply_async(simulate_row, (row, out), {}, finished.put, finished.put)
-        for _ in ROWS:
+        for _ in rows:
             result = finished.get()
             if isinstance(result, BaseException):
                 raise result
             if result.is_real and not result.is_headline:
                 measure_real_rows(study, [result])
-    measure_real_rows(study, [row for row in ROWS if row.is_headline])
+    measure_real_rows(study, [row for row in rows if row.is_headline])
 
 
-def print_report(out: Path) -> None:
-    """Print all tables, and draw the cells with Wi-Fi."""
+def print_report(rows: list[MethodInCell], out: Path) -> None:
+    """Print the tables of the rows, and draw the headline."""
     study = Study(out)
     curves_by_cell = {}
-    for cell in METHODS_BY_CELL:
+    for cell in dict.fromkeys(row.cell for row in rows):
         curves = {}
-        for method in METHODS_BY_CELL[cell]:
+        for method in (row.method for row in rows if row.cell == cell):
             recipe = study.choose_recipe(method, cell)
             curves[method] = [study.measure_curve(recipe, cell, seed) for seed in SEEDS]
         print(report.format_cell(study, cell, curves), report.format_ratios(curves), sep="\n\n")
-        print(report.format_searches(cell, out), end="\n\n")
-        if cell.link == REAL_LINK and cell != UNTUNED_CELL:
+        print(report.format_searches(cell, curves, out), end="\n\n")
+        if cell in HEADLINE_CELLS:
             curves_by_cell[cell] = curves
-    print(report.format_real_runs(study))
+    print(report.format_real_runs(study, rows))
     report.draw_curves(curves_by_cell, out / "time-to-score.png")
 
 
@@ -142,15 +143,23 @@ def main() -> None:
         metavar="FOLDER",
         help="the folder that keeps each result, and gets the chart (default: %(default)s)",
     )
-    out = parser.parse_args().out.resolve()
+    parser.add_argument(
+        "--headline",
+        action="store_true",
+        help="only Flower's FedAvg, and ef-lion with and without late ballots, on Dirichlet data",
+    )
+    arguments = parser.parse_args()
+    out = arguments.out.resolve()
+    rows = [row for row in ROWS if row.is_headline or not arguments.headline]
     start = time.monotonic()
     prepare_process()
     with start_process_manager() as processes:
         study = Study(out, RealRunner(processes, out / "latest-run"))
-        check_links_and_clock(study)
-        print(f"advised batches: {study.measure_advice()['batches']}", flush=True)
-        measure_rows(study, out)
-    print_report(out)
+        if not arguments.headline:
+            check_links_and_clock(study)
+            print(f"advised batches: {study.measure_advice()['batches']}", flush=True)
+        measure_rows(study, rows, out)
+    print_report(rows, out)
     print(f"\nThis command took {(time.monotonic() - start) / 60:.0f} minutes.")
 
 

@@ -56,8 +56,12 @@ class RealRunner:
         self._processes = processes
         self.folder = folder
 
-    def run_on_time(self, recipe: Recipe, cell: Cell, seed: int, last_round: int) -> Result:
+    def run_on_time(
+        self, recipe: Recipe, cell: Cell, seed: int, last_round: int, sets: Sequence[str] = ()
+    ) -> Result:
         """Run a recipe, and repeat the run if this machine has not kept the fixed times.
+
+        `sets` has further keys of the topology, as for `--set`.
 
         Returns:
             `seconds` and `ip_bytes` (of a device) after each round, how late devices and links
@@ -67,7 +71,7 @@ class RealRunner:
             RunFailed: if a node fails, or if no attempt is valid.
         """
         for attempt in range(1, ATTEMPTS + 1):
-            result = self._run(recipe, cell, seed, last_round)
+            result = self._run(recipe, cell, seed, last_round, sets)
             late = f"gradients {result['device_lateness']:.1%}, "
             late += f"links {1000 * result['link_lateness_s']:.2f} ms late"
             print(f"{recipe.algorithm} on {cell.name}, seed {seed}: {late}", file=sys.stderr)
@@ -92,15 +96,17 @@ class RealRunner:
         advised = load_config(self.folder / RunFiles.CONFIG, [line]).algorithm
         return [advised.batch_size_of(name) for name in DEVICES]
 
-    def _run(self, recipe: Recipe, cell: Cell, seed: int, last_round: int) -> Result:
+    def _run(
+        self, recipe: Recipe, cell: Cell, seed: int, last_round: int, sets: Sequence[str]
+    ) -> Result:
         shutil.rmtree(self.folder, ignore_errors=True)
         self.folder.mkdir(parents=True)
         run = {"recipe": recipe, "cell": cell, "last_round": last_round}
         (self.folder / RUN_FILE).write_text(json.dumps(run))
         with PortReservations() as ports:
             keys = [f"{CLOUD}.address", *(f"edges.{edge}.address" for edge in EDGES)]
-            sets = [f"{key}={ports.reserve_port(key, '127.0.0.1:0')}" for key in keys]
-            config = make_config(recipe, cell.split, seed, sets)
+            addresses = [f"{key}={ports.reserve_port(key, '127.0.0.1:0')}" for key in keys]
+            config = make_config(recipe, cell.split, seed, [*sets, *addresses])
             (self.folder / RunFiles.CONFIG).write_text(config.to_yaml())
             is_flower = recipe.algorithm == FLOWER
             parents = [config.address_of(CLOUD if is_flower else edge) for edge in EDGES]

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
 
+from benchmarks._stored_results import Result
 from benchmarks.time_to_score.clock import simulate_rounds
 from benchmarks.time_to_score.conditions import (
     FIXED_TIME_S,
@@ -16,15 +17,15 @@ from benchmarks.time_to_score.conditions import (
     Cell,
 )
 from benchmarks.time_to_score.curves import Curve
+from benchmarks.time_to_score.recipes import Recipe
 from benchmarks.time_to_score.search import tune
 from benchmarks.time_to_score.study import (
     ADVISED_LION,
     BASELINES,
+    LATE_LION,
     LION,
-    ROWS,
-    SIGNSGD,
-    TUNED_EF_FEDAVG,
     Method,
+    MethodInCell,
     Study,
     list_searches,
 )
@@ -33,13 +34,7 @@ from hierfl.experiments.table_formats import format_markdown_table
 CellCurves = Mapping[Method, Sequence[Curve]]
 """For each method, a curve for each seed."""
 
-CHART_COLOURS = {
-    BASELINES[0]: "C0",
-    LION: "C1",
-    ADVISED_LION: "C3",
-    TUNED_EF_FEDAVG: "C2",
-    SIGNSGD: "C7",
-}
+CHART_COLOURS = {BASELINES[0]: "C0", LION: "C1", LATE_LION: "C2"}
 """Float32 has matplotlib's first colour in all figures of the manual."""
 
 
@@ -68,16 +63,22 @@ def format_cell(study: Study, cell: Cell, curves_by_method: CellCurves) -> str:
         real_runs = sum(curve.is_real for curve in curves)
         recipe = study.choose_recipe(method, cell)
         times = format_times(curves)
-        if real_runs and megabytes == math.inf:  # the time limit may have stopped a run
+        # The time limit may have stopped a run.
+        if real_runs and megabytes == math.inf and not recipe.counts_late_ballots:
             whole_runs = [study.simulate_curve(recipe, cell, seed) for seed in SEEDS]
             times += f"; simulated to the end: {format_times(whole_runs)}"
-        figures = [times, f"{accuracy:.1%}", f"{megabytes:.2f}", str(real_runs)]
+        final = ""
+        if MethodInCell(method, cell).is_headline:
+            scores = [study.measure_final_accuracy(recipe, cell, seed) for seed in SEEDS]
+            final = f"{fmean(scores):.1%}"
+        figures = [times, f"{accuracy:.1%}", final, f"{megabytes:.2f}", str(real_runs)]
         rows.append([method.name, *figures, recipe.describe()])
     target = f"{TARGET_ACCURACY:.0%}"
     header = [
         f"{cell.title}, {cell.link}",
         f"s to {target}",
         f"at {FIXED_TIME_S:g} s",
+        "final score",
         f"a device's MB to {target}",
     ]
     return format_markdown_table([*header, "real runs", "settings"], rows)
@@ -93,16 +94,17 @@ def format_ratios(curves_by_method: CellCurves) -> str:
     if fedavg_s == math.inf:
         return "no ratio, since FedAvg has missed the target"
     lines = [f"{LION.name}: {seconds[LION] / fedavg_s:.2f} of FedAvg's time"]
-    if advised_s := seconds.get(ADVISED_LION):
-        shares = f"{advised_s / fedavg_s:.2f} of FedAvg's time, {advised_s / seconds[LION]:.2f}"
-        lines.append(f"{ADVISED_LION.name}: {shares} of the time without them")
+    for method in (ADVISED_LION, LATE_LION):
+        if own_s := seconds.get(method):
+            shares = f"{own_s / fedavg_s:.2f} of FedAvg's time, {own_s / seconds[LION]:.2f}"
+            lines.append(f"{method.name}: {shares} of the time without them")
     return "\n".join(lines)
 
 
-def format_searches(cell: Cell, out: Path) -> str:
+def format_searches(cell: Cell, methods: Iterable[Method], out: Path) -> str:
     """Return each search's number of trials, and how many neighbours of its best are untried."""
     lines = []
-    for algorithm in list_searches(cell):
+    for algorithm in list_searches(cell, methods):
         search = tune(algorithm, cell, out)
         counts = f"{len(search.ranks)} trials, {len(search.untried)} neighbours untried"
         if search.ranks[search.best][0] == math.inf:
@@ -111,17 +113,17 @@ def format_searches(cell: Cell, out: Path) -> str:
     return "\n".join(lines)
 
 
-def format_real_runs(study: Study) -> str:
+def format_real_runs(study: Study, measured: Sequence[MethodInCell]) -> str:
     """Return how well the real runs have kept their times, and how well the clock predicts them."""
     rows = []
-    for method, cell in ROWS:
+    for method, cell in measured:
         recipe = study.choose_recipe(method, cell)
         runs = [run for seed in SEEDS if (run := study.load_real_run(recipe, cell, seed))]
         if not runs:
             continue
-        costs = [simulate_rounds(recipe, cell, len(run["seconds"])) for run in runs]
-        real_s = sum(run["seconds"][-1] for run in runs)
-        real_bytes = sum(run["ip_bytes"][-1] for run in runs)
+        errors = (
+            ["", ""] if recipe.counts_late_ballots else _format_clock_errors(recipe, cell, runs)
+        )
         rows.append(
             [
                 f"{cell.name}: {method.name}",
@@ -129,12 +131,22 @@ def format_real_runs(study: Study) -> str:
                 f"{1000 * max(run['link_lateness_s'] for run in runs):.2f}",
                 f"{max(run['load'] for run in runs):.1f}",
                 str(sum(run["attempt"] - 1 for run in runs)),
-                f"{sum(cost.seconds for cost in costs) / real_s - 1:+.1%}",
-                f"{sum(cost.ip_bytes for cost in costs) / real_bytes - 1:+.1%}",
+                *errors,
             ]
         )
     header = ["worst real run", "gradients late", "links late, ms", "load", "repeated"]
     return format_markdown_table([*header, "simulated time", "simulated bytes"], rows)
+
+
+def _format_clock_errors(recipe: Recipe, cell: Cell, runs: Sequence[Result]) -> list[str]:
+    """Return by how much the simulated time and bytes exceed those of real runs."""
+    costs = [simulate_rounds(recipe, cell, len(run["seconds"])) for run in runs]
+    real_s = sum(run["seconds"][-1] for run in runs)
+    real_bytes = sum(run["ip_bytes"][-1] for run in runs)
+    return [
+        f"{sum(cost.seconds for cost in costs) / real_s - 1:+.1%}",
+        f"{sum(cost.ip_bytes for cost in costs) / real_bytes - 1:+.1%}",
+    ]
 
 
 def draw_curves(curves_by_cell: Mapping[Cell, CellCurves], file: Path) -> None:
@@ -152,7 +164,7 @@ def draw_curves(curves_by_cell: Mapping[Cell, CellCurves], file: Path) -> None:
                 panel.plot(curve.seconds, percent, color=colour, linewidth=1)
                 lines_by_name[method.name] = panel.plot([], [], color=colour)[0]
         panel.axhline(100 * TARGET_ACCURACY, color="black", linestyle=":")
-        panel.set(title=cell.title, xlim=(0, 60), ylim=(74, 88))
+        panel.set(title=cell.title, xlim=(0, 50), ylim=(74, 88))
         panel.set(xlabel="seconds", ylabel="test accuracy, %")
     figure.legend(lines_by_name.values(), lines_by_name.keys(), loc="outside lower center", ncols=3)
     figure.savefig(file, dpi=90)

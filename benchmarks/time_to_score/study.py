@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ from benchmarks._stored_results import Result, load_or_measure
 from benchmarks.time_to_score.clock import count_rounds_until, simulate_rounds
 from benchmarks.time_to_score.conditions import (
     FIXED_TIME_S,
+    LATE_QUORUM,
     TARGET_ACCURACY,
     TIME_LIMIT_S,
     Cell,
@@ -33,7 +35,7 @@ FEDAVG_SPARE_ROUNDS = 4
 
 
 class Method(NamedTuple):
-    """An algorithm with `defaults`, `advised batches`, or `tuned`."""
+    """An algorithm with `defaults`, `advised batches`, `late ballots`, or `tuned`."""
 
     algorithm: str
     variant: str
@@ -47,6 +49,7 @@ class Method(NamedTuple):
 BASELINES = (Method(FLOWER, "tuned"), Method("hier-fedavg", "tuned"))
 LION = Method("ef-lion", "defaults")
 ADVISED_LION = Method("ef-lion", "advised batches")
+LATE_LION = Method("ef-lion", "late ballots")
 TUNED_LION = Method("ef-lion", "tuned")
 TUNED_EF_FEDAVG = Method("ef-fedavg", "tuned")
 SIGNSGD = Method("hier-signsgd", "defaults")
@@ -54,9 +57,13 @@ OTHER_DEFAULTS = (Method("ef-fedavg", "defaults"), SIGNSGD)
 TUNED_SIGNSGD = Method("hier-signsgd", "tuned")
 COMPARED_METHODS = (*BASELINES, LION, TUNED_LION, TUNED_EF_FEDAVG, *OTHER_DEFAULTS)
 
+HEADLINE_METHODS = (BASELINES[0], LION, LATE_LION)
+HEADLINE_CELLS = (FIRST_CELL, MIXED_CELL)
+"""The manual states the ratios of these methods in these cells first."""
+
 METHODS_BY_CELL = {
-    FIRST_CELL: (*COMPARED_METHODS, TUNED_SIGNSGD),
-    MIXED_CELL: (*COMPARED_METHODS, ADVISED_LION),
+    FIRST_CELL: (*COMPARED_METHODS, LATE_LION, TUNED_SIGNSGD),
+    MIXED_CELL: (*COMPARED_METHODS, LATE_LION, ADVISED_LION),
     Cell("iid", "equal"): (*BASELINES, LION, *OTHER_DEFAULTS),
     Cell("iid", "mixed"): (*BASELINES, LION, ADVISED_LION),
     UNTUNED_CELL: (BASELINES[0], LION),
@@ -83,8 +90,7 @@ class MethodInCell(NamedTuple):
     @property
     def is_headline(self) -> bool:
         """Whether the row is a part of the ratios that the manual states first."""
-        is_compared = self.method in (BASELINES[0], LION, ADVISED_LION)
-        return is_compared and self.cell in (FIRST_CELL, MIXED_CELL)
+        return self.method in HEADLINE_METHODS and self.cell in HEADLINE_CELLS
 
 
 ROWS = [
@@ -92,9 +98,10 @@ ROWS = [
 ]
 
 
-def list_searches(cell: Cell) -> list[str]:
-    """Return the algorithms that are tuned for a cell."""
-    methods = () if cell == UNTUNED_CELL else METHODS_BY_CELL[cell]
+def list_searches(cell: Cell, methods: Iterable[Method]) -> list[str]:
+    """Return the algorithms of those methods that are tuned for a cell."""
+    if cell == UNTUNED_CELL:
+        return []
     return [method.algorithm for method in methods if method.variant == "tuned"]
 
 
@@ -119,6 +126,8 @@ class Study:
             cell = FIRST_CELL if cell == UNTUNED_CELL else cell
             return make_recipe(tune(method.algorithm, cell, self._out).best, cell)
         recipe = make_default_recipe(method.algorithm)
+        if method == LATE_LION:
+            return recipe._replace(quorum=LATE_QUORUM)
         if method == ADVISED_LION:
             return recipe._replace(batches=tuple(self.measure_advice()["batches"]))
         return recipe
@@ -129,7 +138,9 @@ class Study:
         def measure() -> Result:
             assert self._runner is not None
             recipe = Recipe(LION.algorithm, rounds=ADVICE_ROUNDS)
-            self._runner.run_on_time(recipe, MIXED_CELL, 0, ADVICE_ROUNDS)
+            # Without this key, the run would advise late ballots instead.
+            sets = ["quorum.wait_for_slow_devices=true"]
+            self._runner.run_on_time(recipe, MIXED_CELL, 0, ADVICE_ROUNDS, sets)
             return {"batches": self._runner.read_advised_batches()}
 
         return load_or_measure(self._out / "advice.json", measure)
@@ -166,9 +177,11 @@ class Study:
         """Return the result of `RealRunner.run_on_time`, with the scores of the run's models.
 
         The run ends at `TIME_LIMIT_S`, or earlier if the same training without a network shows that
-        it may.
+        it may. With late ballots there is no such training, so the run has all its rounds.
         """
-        learning = self.measure_learning(recipe, cell.split, seed)
+        learning = None
+        if not recipe.counts_late_ballots:
+            learning = self.measure_learning(recipe, cell.split, seed)
 
         def run_until(last_round: int) -> Result:
             assert self._runner is not None
@@ -179,6 +192,8 @@ class Study:
             return result | scores.result | {"recipe": recipe.describe()}
 
         def measure() -> Result:
+            if learning is None:
+                return run_until(recipe.rounds)
             needed_round = _find_last_needed_round(recipe, cell, learning)
             if recipe.is_fedavg:  # other rounding can move the target by a few rounds
                 needed_round += FEDAVG_SPARE_ROUNDS
@@ -189,6 +204,25 @@ class Study:
             return result
 
         return load_or_measure(self._locate_real_run(recipe, cell, seed), measure)
+
+    def measure_final_accuracy(self, recipe: Recipe, cell: Cell, seed: int) -> float:
+        """Return the test accuracy after all of a recipe's rounds."""
+        if recipe.counts_late_ballots:
+            return float(self.measure_real_run(recipe, cell, seed)["accuracy"][-1])
+
+        def measure() -> Result:
+            scores = _TestScores(seed)
+
+            def add_last_model(round_: int, weights: np.ndarray) -> bool:
+                if round_ == recipe.rounds:
+                    scores.add_model(round_, weights)
+                return False
+
+            train_recipe(recipe, cell.split, seed, add_last_model)
+            return scores.result
+
+        file = self._out / "final" / cell.split / f"{recipe.name}-seed-{seed}.json"
+        return float(load_or_measure(file, measure)["accuracy"][-1])
 
     def load_real_run(self, recipe: Recipe, cell: Cell, seed: int) -> Result | None:
         """Return the result of `measure_real_run`, or None if there is none."""
