@@ -7,10 +7,9 @@ the start, so running an interrupted deployment again completes it.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable
 
-from hierfl.deploy.ssh.claims import claim_paths
+from hierfl.deploy.ssh.claims import ResultsInTheWay, claim_paths
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.file_sync import FileChanges
 from hierfl.deploy.ssh.host_facts import HostFacts
@@ -21,9 +20,10 @@ from hierfl.deploy.ssh.machine_record import MachineRecord, build_record_script
 from hierfl.deploy.ssh.package import InstallPackage
 from hierfl.deploy.ssh.run_change import (
     build_keeping_script,
+    build_moving_script,
+    describe_run_change,
     has_runs_to_move,
     keep_earlier_run_folder,
-    report_run_change,
 )
 from hierfl.deploy.ssh.scripts import build_script_call
 from hierfl.deploy.ssh.ssh import RemoteShell
@@ -86,26 +86,42 @@ class HostUpdate:
             else None
         )
         self._current = current = HostFacts(remote, desired)
-        _check_owner(desired, current, adopts, report)
+        last = current.owner.last_user
+        is_alike = last is not None and last.has_same_chosen_name_and_nodes(desired.identity)
+        has_units = current.owner.installed is not None
+        takes_over = bool(desired.units) and (is_alike or (adopts and has_units))
+        _check_owner(desired, current, takes_over)
         _check_host(desired, current, report)
-        further = [entry.path for entry in desired.entries]
-        further += [f"{desired.host.paths.venv}/package", f"{current.runs_folder}/1"]
-        self._contents = contents = MachineContents(
-            remote,
-            desired.state_writers,
-            desired.identity,
-            desired.host,
-            current.owner,
-            further,
-            adopts,
-        )
-        keep_earlier_run_folder(remote, desired, current, contents)
-        self._claimed = claim_paths(remote, desired, current, contents)
+        try:
+            self._claim_paths(takes_over)
+        except ResultsInTheWay:  # only then are the results of a removed federation adopted
+            if takes_over or not adopts:
+                raise
+            takes_over = True
+            self._claim_paths(takes_over)
+        if last and (takes_over or has_units) and not last.is_same(desired.identity):
+            traits = " and ".join(last.list_differences(desired.identity))
+            action = "adopting the nodes and results" if takes_over else "removing the nodes"
+            report(f"{action} of {last.name}, which differs in its {traits}")
+        contents = self._contents
         has_runs = desired.run_folder in contents.listing.paths
         has_runs |= has_runs_to_move(desired, current, contents)
         self.begins_run = bool(desired.run_folder) and not has_runs
         self._stored_record = current.owner.record or MachineRecord()
         self._has_changed = False
+
+    def _claim_paths(self, adopts: bool) -> None:
+        remote, desired, current = self._remote, self._desired, self._current
+        host = desired.host
+        further = [entry.path for entry in desired.entries]
+        further += [f"{host.paths.venv}/package", f"{current.runs_folder}/1"]
+        self._contents = contents = MachineContents(
+            remote, desired.state_writers, desired.identity, host, current.owner, further, adopts
+        )
+        keep_earlier_run_folder(remote, desired, current, contents)
+        runs_in_use = filter(contents.listing.is_folder, reversed(contents.own.runs))
+        self._last_run = current.runs_folder or next(runs_in_use, "")  # `remove` takes the unit
+        self._claimed = claim_paths(remote, desired, current, contents)
 
     def install_package(self) -> None:
         """Record what the host is going to get, create the nodes' user, and install hierfl."""
@@ -143,13 +159,14 @@ class HostUpdate:
         ]
         first_commands += chown_commands
         if has_runs_to_move(desired, current, self._contents):
-            first_commands.append(shlex.join(["mv", "-T", current.runs_folder, desired.run_folder]))
-        elif desired.app_folders and current.runs_folder not in ("", desired.run_folder):
-            first_commands.append(build_keeping_script(desired.host, current.runs_folder))
+            first_commands.append(build_moving_script(desired, current.runs_folder))
+        elif desired.app_folders and self._last_run not in ("", desired.run_folder):
+            first_commands.append(build_keeping_script(desired.host, self._last_run))
         self._has_changed |= changes.carry_out(self._remote, first_commands, self._report)
         self._contents.forget_paths(changes.removed_paths)
         self._store_record()
-        report_run_change(desired, current, self._contents, self._report)
+        for line in describe_run_change(desired, current, self._contents, self._last_run):
+            self._report(line)
 
     def start_units(self) -> None:
         """Start the units whose fingerprint has changed since their start, or that are stopped."""
@@ -200,9 +217,7 @@ class HostUpdate:
         return f"{self._desired.host.paths.started_units_folder}/{unit.name}"
 
 
-def _check_owner(
-    desired: DesiredHostState, current: HostFacts, adopts: bool, report: LineReporter
-) -> None:
+def _check_owner(desired: DesiredHostState, current: HostFacts, adopts: bool) -> None:
     """Raise RunFailed if the host has another federation.
 
     `nodes: []` is the way to free a machine from the nodes of another federation. A federation
@@ -214,9 +229,6 @@ def _check_owner(
         owner.check_config_folder(desired.host)
     else:
         owner.check_federation(desired.identity, desired.host, may_rename=True)
-    if owner.installed and not owner.installed.is_same(desired.identity):
-        verb = "adopting" if desired.units else "removing"
-        report(f"{verb} the nodes of another federation, {owner.installed.name}; its runs stay")
 
 
 def _check_host(desired: DesiredHostState, current: HostFacts, report: LineReporter) -> None:

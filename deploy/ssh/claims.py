@@ -21,6 +21,10 @@ from hierfl.errors import RunFailed
 from hierfl.units import join_names
 
 
+class ResultsInTheWay(RunFailed):
+    """The nodes would replace what another federation has left."""
+
+
 @dataclass(frozen=True)
 class ClaimedPaths:
     """How `--apply` treats the paths of a host's desired state.
@@ -58,11 +62,14 @@ def claim_paths(
             path for path in (*desired.state_folders, paths.data) if path not in existing
         ]
     needed = [*wanted, *node_folders, *[paths.data] * bool(desired.app_folders)]
-    needed += [paths.cache] * bool(desired.units)  # the state folder is the nodes' home
+    if desired.units and paths.state not in borrowed:
+        needed.append(paths.cache)  # the state folder is the nodes' home
     above = [str(parent) for folder in needed for parent in PurePosixPath(folder).parents]
     made = [folder for folder in (*above, *needed) if folder in own or folder not in existing]
     record = contents.record
     record.folders = append_paths([path for path in record.folders if path in own], made)
+    if desired.units:
+        record.users = sorted({*record.users, desired.host.user})
     if desired.installs_package:
         record.environments = append_paths(record.environments, [paths.venv])
     return ClaimedPaths(frozenset([*borrowed, *borrowed_files]), tuple(node_folders))
@@ -89,7 +96,7 @@ def _claim_results(desired: DesiredHostState, contents: MachineContents) -> None
     in_the_way = [path for path in listing.list_results(wanted) if path not in recorded]
     remedy = "Give this host a `paths.state` of its own in the hosts file."
     if taken := [path for path in in_the_way if path in others]:
-        raise RunFailed(
+        raise ResultsInTheWay(
             f"another federation, {others[taken[0]]}, has left {join_names(taken, 3)}, "
             "which these nodes would replace",
             f"{remedy} Or let its owner purge it.\n{SAME_FEDERATION_ADVICE}",
@@ -149,8 +156,8 @@ def _check_access(remote: RemoteShell, desired: DesiredHostState, folders: list[
             raise RunFailed(
                 f"the user {host.user} cannot {'write to' if must_write else 'enter'} {folder}, "
                 "and hierfl does not change a folder that it has not made",
-                f"Give this host a `paths.{key}` that does not exist yet. Or give {host.user} "
-                "access to that folder.",
+                f"Give this host a new `paths.{key}` outside of that folder. Or give {host.user} "
+                "access to it.",
             )
     return {*access["write"]}
 

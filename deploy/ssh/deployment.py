@@ -25,6 +25,7 @@ from hierfl.deploy.ssh.side_by_side import (
 )
 from hierfl.deploy.ssh.ssh import RemoteShell, RetryPolicy
 from hierfl.errors import ConfigError, HierflError, RunFailed, format_error
+from hierfl.process.service_advice import FETCH_COMMAND
 from hierfl.quoting import escape_unprintable, format_shell_command
 
 T = TypeVar("T")
@@ -101,6 +102,10 @@ class Deployment:
 
     def fill_in_commands(self, advice: str) -> str:
         """Return a node's advice with this federation's arguments, which the node does not know."""
+        if FETCH_COMMAND in advice:
+            advice = re.sub(
+                r"(?<=--out )DIR\b|(?<=start_from: )DIR\b", str(self.choose_fetch_folder()), advice
+            )
         return _PLACEHOLDER_PATTERN.sub(lambda match: self.format_command(match[1] or ""), advice)
 
     def query_hosts(

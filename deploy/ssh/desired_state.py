@@ -127,6 +127,7 @@ class DesiredHostState:
         entries: the host's files and folders, parents first.
         host_only_keys: paths of keys that are not on this machine and must be on the host.
         identity: the federation.
+        topology: the text of the host's topology file; "": the host has no nodes.
         run_code: the files that belong to a run like its settings, by their paths in the folder of
             code: the user's modules and settings, and the model of `start_from`.
         run_folder: the `--out` of the cloud; "": the host has no cloud.
@@ -163,6 +164,7 @@ class DesiredHostState:
         paths = host.paths
         self.installs_package = bool(self.units) and host.python is None
         self.identity = identity or identify_federation(config)
+        self.topology = ""
         self.run_code = CodeRecord({})
         self.settings_run_folder = get_cloud_run_folder(config, host) if CLOUD in host.nodes else ""
         self.run_folder = self.settings_run_folder
@@ -194,6 +196,7 @@ class DesiredHostState:
             self.run_folder = get_cloud_run_folder(config, host, self.run_code.digest)
         self._config = config = _select_host_settings(config, host)
         topology = _make_cached_topology_entry(config, host, topologies)
+        self.topology = (topology.content or b"").decode()
         code_entries = _list_code_entries(host, files, data or {})
         self.entries = [
             HostFileEntry(paths.config, 0o755, "root", None),
@@ -275,13 +278,13 @@ def _list_code_entries(
     ]
 
 
+def is_run_code(path: str) -> bool:
+    """Return whether a changed file begins another run, as a module does and a README does not."""
+    return is_code(path) or path.endswith(SETTINGS_SUFFIXES)
+
+
 def _hash_run_code(code: Mapping[str, bytes], initial_model: bytes | None) -> CodeRecord:
-    """Return `DesiredHostState.run_code`; a changed README, for example, begins no other run."""
-    hashes = {
-        path: hash_source(content)
-        for path, content in code.items()
-        if is_code(path) or path.endswith(SETTINGS_SUFFIXES)
-    }
+    hashes = {path: hash_source(code[path]) for path in filter(is_run_code, code)}
     if initial_model is not None:
         hashes[INITIAL_MODEL_FILE] = hash_source(initial_model)
     return CodeRecord(hashes)

@@ -21,7 +21,6 @@ from hierfl.deploy.ssh.machine_owner import MachineOwner
 from hierfl.deploy.ssh.machine_record import FederationResults, MachineRecord, append_paths
 from hierfl.deploy.ssh.scripts import build_script_call, decode_lines
 from hierfl.deploy.ssh.ssh import RemoteShell
-from hierfl.tls.identity import CA_FILE_STEM
 
 _RUN_FOLDER_PATTERN = re.compile(r"(?P<folder>(?P<name>.+?)(-[0-9a-f]{8})?)(\.earlier-[0-9]+)?")
 
@@ -70,10 +69,8 @@ def record_installed_federation(
         other.nodes = [node for node in other.nodes if node not in results.nodes]
         other.work = [folder for folder in other.work if folder not in results.work]
     record.federations.append(results)
-    names = [unit.partition("@")[2] or "cloud" for unit in owner.started_units]
-    keys = [f"{name}.{kind}" for name in names for kind in ("crt", "key")]
-    files = [f"{paths.certs}/{name}" for name in (f"{CA_FILE_STEM}.crt", *keys)]
-    record.files = append_paths(record.files, [paths.topology, *files, *owner.unit_files])
+    record.files = append_paths(record.files, [paths.topology, *owner.unit_files])
+    record.users = sorted({*record.users, *owner.users})
 
 
 def record_earlier_files(record: MachineRecord, paths: HostPaths, listing: HostListing) -> None:
@@ -87,29 +84,33 @@ def record_earlier_files(record: MachineRecord, paths: HostPaths, listing: HostL
     record.files = append_paths(record.files, unpacked)
     if listing.paths.keys() & {paths.package_constraints_file, paths.package_stamp_file}:
         record.environments = append_paths(record.environments, [paths.venv])
-        record.folders += _select_folders([paths.venv], listing, 0o755, "root")
+        record.folders += _select_folders([paths.venv], listing)
     if record.files:
         inner = [path for path in listing.paths if path.startswith(f"{paths.code}/")]
         config = [paths.config, paths.certs, paths.code, paths.started_units_folder, *inner]
-        record.folders += _select_folders(config, listing, 0o755, "root")
-    state = listing.paths.get(paths.state)
-    if state and record.federations and _select_folders([paths.state], listing, 0o750, state.owner):
-        below = [paths.nodes, paths.runs, paths.work, paths.cache]
-        record.folders.append(paths.state)
+        record.folders += _select_folders(config, listing)
+    if user := find_earlier_user(paths, listing):
+        record.users = sorted({*record.users, user})
+    if user and record.federations:
+        below = [paths.state, paths.nodes, paths.runs, paths.work, paths.cache]
         record.folders += [
-            path
-            for path in filter(listing.is_folder, below)
-            if listing.paths[path].owner == state.owner
+            path for path in filter(listing.is_folder, below) if listing.paths[path].owner == user
         ]
 
 
-def _select_folders(paths: Iterable[str], listing: HostListing, mode: int, user: str) -> list[str]:
+def find_earlier_user(paths: HostPaths, listing: HostListing) -> str:
+    """Return the user to whom an earlier `--apply` has given the state folder; "" if none has."""
+    state = listing.paths.get(f"{paths.state}/.")
+    return state.owner if state and (state.mode, state.group) == (0o750, "root") else ""
+
+
+def _select_folders(paths: Iterable[str], listing: HostListing) -> list[str]:
     """Return the folders that have the mode and the owner that `--apply` has given them."""
     return [
         path
         for path in filter(listing.is_folder, paths)
-        if (listed := listing.paths[path]).group == "root"
-        and (listed.mode, listed.owner) == (mode, user)
+        if ((listed := listing.paths[path]).mode, listed.owner, listed.group)
+        == (0o755, "root", "root")
     ]
 
 

@@ -44,27 +44,33 @@ class FederationIdentity(BaseModel, frozen=True):
     def list_differences(self, other: FederationIdentity) -> list[str]:
         """Return the names of the traits that differ.
 
-        The origin tells apart the federations whose topologies have no `name`. It does not count
-        if the name and the CA are the same, or the name is one that the owner has chosen.
+        The origin tells apart two federations that may well have the same name: those whose
+        topologies have no `name`, and those with different CAs. A release without a record has left
+        the origin unknown, which counts as a difference only for the first kind.
         """
-        has_same_name = self.name == other.name
-        authorities = {self.authority, other.authority}
-        if has_same_name:
-            has_same_authority = bool(self.authority) and len(authorities) == 1
-            counts_origin = self.name == _DEFAULT_NAME and not has_same_authority
-        else:
-            counts_origin = bool(self.origin and other.origin)
+        has_other_authority = len({self.authority, other.authority} - {""}) > 1
+        has_other_origin = len({self.origin, other.origin} - {""}) > 1
+        if self.name == other.name and self.authority == other.authority != "":
+            has_other_origin = False
+        elif self.name == other.name == _DEFAULT_NAME:
+            has_other_origin |= not (self.origin and other.origin)
+        elif self.name == other.name:
+            has_other_origin &= has_other_authority
         differs = {
-            "name": not has_same_name,
-            "CA": len(authorities - {""}) > 1,
+            "name": self.name != other.name,
+            "CA": has_other_authority,
             "nodes": self.nodes != other.nodes,
-            "project folder": counts_origin and self.origin != other.origin,
+            "project folder": has_other_origin,
         }
         return [trait for trait in differs if differs[trait]]
 
     def is_same(self, other: FederationIdentity) -> bool:
         """Return whether both are one federation, which holds if at most one trait differs."""
         return len(self.list_differences(other)) <= 1
+
+    def has_same_chosen_name_and_nodes(self, other: FederationIdentity) -> bool:
+        """Return whether both are alike as after the loss of a laptop, with its CA and folder."""
+        return self.name == other.name != _DEFAULT_NAME and self.nodes == other.nodes
 
 
 def identify_federation(config: Config) -> FederationIdentity:

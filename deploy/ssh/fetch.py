@@ -191,4 +191,5 @@ def _warn_of_lost_models(deployment: Deployment, out: Path, older: Sequence[Path
         if model.is_repeated and model.id not in named and last.judge(model) is Fate.LOST:
             named.add(model.id)
             yield f"warning: {weights.parent} does not descend from {model.describe()}."
-            yield f"  To go on from that model: {format_start_command(deployment, folder)}"
+            start = format_start_command(deployment, folder)
+            yield f"  If the network is the same, go on from that model: {start}"

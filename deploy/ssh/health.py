@@ -130,6 +130,7 @@ def judge_federation(
     health.kept_models = list_lost_models(own_surveys, runs)
     health.problems += _describe_kept_models(deployment, health.kept_models)
     health.problems = [*map(deployment.fill_in_commands, health.problems)]
+    health.warnings = [*map(deployment.fill_in_commands, health.warnings)]
     return health
 
 
@@ -200,7 +201,11 @@ def _describe_absences(
         if len(absences) == 1:
             ((name, absence),) = absences.items()
             problem = f"{name} is {absence}"
-        yield f"{problem}.\nSee the logs: {deployment.format_command('logs')}"
+        remedy = f"See the logs: {deployment.format_command('logs')}"
+        if any(absence.startswith("turned away") for absence in absences.values()):
+            install = deployment.format_command("", "--apply")
+            remedy += f"\nIf a machine has missed a change, install it: {install}"
+        yield f"{problem}.\n{remedy}"
 
 
 def _add_runs(health: FederationHealth, deployment: Deployment, runs: HubRuns, now: float) -> None:
@@ -216,6 +221,8 @@ def _add_runs(health: FederationHealth, deployment: Deployment, runs: HubRuns, n
     if runs.folders:
         last = runs.folders[-1]
         health.run = {**(status or {}), "number": runs.get_number(last), "state": _get_state(runs)}
+        if status and "awaited" in status:
+            health.run["awaited"] = [*map(deployment.fill_in_commands, status["awaited"])]
         health.warnings = list_result_warnings(last, read_summary_or_empty(last) or None)
     health.next_run = _describe_next_run(deployment, pause, is_cloud_up, runs.zone)
     # The problem of a failed unit has the cause already, from the journal.
@@ -319,7 +326,7 @@ def _describe_kept_models(deployment: Deployment, kept: list[LostModel]) -> Iter
         start = format_start_command(deployment, fetched)
         yield (
             f"The hub does not go on from {model}, which is on {hosts} as {copies[0].folder}.\n"
-            f"Go on from it: {deployment.format_fetch_command()}\n"
+            f"Go on from it, if it has your present network: {deployment.format_fetch_command()}\n"
             f"and then: {start}\n"
             f"Or give it up: {deployment.format_command('train', '--accept-loss')}"
         )

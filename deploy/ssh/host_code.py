@@ -19,7 +19,7 @@ from pathlib import Path, PurePosixPath
 from hierfl.config import CLOUD, Config
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.node_config import AppNodeConfigs
-from hierfl.config.user_modules import iter_module_references
+from hierfl.config.user_modules import find_import_root, iter_module_references
 from hierfl.deploy.ssh.desired_state import locate_data_root
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost
 from hierfl.deploy.ssh.units import list_host_nodes, locate_cloud_data
@@ -210,6 +210,18 @@ class HostCode:
         if path is None or self.bundle.root not in (path := Path(os.path.abspath(path))).parents:
             return None
         return PurePosixPath(*path.relative_to(self.bundle.root).parts)
+
+
+def find_absent_code(config: Config) -> str:
+    """Return an app's folder, or a module that a topology names, if it is not here; else ""."""
+    if config.app is not None:
+        return "" if config.app.path.exists() else str(config.app.path)
+    for module, _ in iter_module_references(config):
+        try:
+            find_import_root(module)
+        except ModuleNotFoundError:
+            return f"module {module}"
+    return ""
 
 
 def _describe_common_folder(config: Config, host: InventoryHost) -> Iterator[str]:

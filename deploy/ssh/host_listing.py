@@ -68,7 +68,8 @@ class HostListing:
             depths |= dict.fromkeys(map(dirname, (*results.nodes, *results.work)), 2)
         roots = [*depths, paths.cache, paths.data]
         roots += [paths.package_constraints_file, paths.package_stamp_file]
-        singles = {*roots, *further, *record.files, *record.folders}
+        # With the dot, a state folder that is a link is followed.
+        singles = {f"{paths.state}/.", *roots, *further, *record.files, *record.folders}
         singles |= {str(parent) for root in roots for parent in PurePosixPath(root).parents}
         script = build_script_call(
             "list_paths.sh", *(word for folder in depths for word in (depths[folder], folder))

@@ -45,7 +45,9 @@ class HostResults:
         paths = host.paths
         owner = read_machine_owner(remote, host)
         writers = list_state_writers(config, host)
-        contents = MachineContents(remote, writers, deployment.identity, host, owner)
+        contents = MachineContents(
+            remote, writers, deployment.identity, host, owner, only_reads=True
+        )
         listing, own = contents.listing, contents.own
         try:
             owner.check_federation(deployment.identity, host)
@@ -70,5 +72,5 @@ class HostResults:
         survey = survey_host(remote, host, (), in_use, outline, follows_unit=False)
         own_models = {name: survey.models[name] for name in survey.models if name in models}
         self.survey = replace(survey, models=own_models)
-        is_hub = remote is deployment.hub
-        self.other_runs = [*contents.iter_foreign_paths([paths.runs])] if is_hub else []
+        present = listing.list_children(paths.runs) if remote is deployment.hub else []
+        self.other_runs = [folder for folder in present if folder not in runs]

@@ -17,6 +17,7 @@ from hierfl.deploy.ssh.desired_state import INITIAL_MODEL_FILE, DesiredHostState
 from hierfl.deploy.ssh.federation_state import compute_desired_states, read_encoder_files
 from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.host_facts import HostFacts
+from hierfl.deploy.ssh.run_change import list_deleted_code
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.errors import ConfigError, HierflError, RunFailed
 from hierfl.quoting import escape_unprintable
@@ -119,9 +120,9 @@ def _iter_differences(
     """
     paths = desired.host.paths
     files = {entry.path: entry for entry in desired.entries if entry.content is not None}
-    if not current.owner.topology or paths.topology not in files:
+    if not current.owner.topology:
         return  # `status` tells of a host that is not installed
-    wanted = _read_settings((files[paths.topology].content or b"").decode())
+    wanted = _read_settings(desired.topology)
     installed = _read_settings(current.owner.topology)
     if installed is None or wanted is None:
         yield "this release of hierfl cannot read the installed topology"
@@ -134,6 +135,7 @@ def _iter_differences(
         for path, entry in files.items()
         if path.startswith(f"{paths.code}/") and not current.has_content(entry)
     ]
+    changed += list_deleted_code(desired, current) if has_code else []
     has_other_start = INITIAL_MODEL_FILE in changed
     if _has_left_start_behind(config, hub_model):
         left_out.append("start_from")

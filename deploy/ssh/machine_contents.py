@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from posixpath import basename, dirname
 
 from hierfl.deploy.ssh.earlier_deployments import (
+    find_earlier_user,
     list_node_results,
     record_earlier_files,
     record_earlier_results,
@@ -30,6 +31,7 @@ class MachineContents:
         owner: whose federation the machine has.
         further: see `HostListing`.
         adopts: whether the federation that was installed last is this one, whatever differs.
+        only_reads: whether the caller changes nothing, and so may take a node's files by its name.
 
     Attributes:
         listing: the paths that exist.
@@ -51,6 +53,7 @@ class MachineContents:
         owner: MachineOwner,
         further: Iterable[str] = (),
         adopts: bool = False,
+        only_reads: bool = False,
     ) -> None:
         paths = host.paths
         record = (owner.record or MachineRecord()).model_copy(deep=True)
@@ -74,7 +77,8 @@ class MachineContents:
         self.own = record.take_results(identity)
         self.successor = next((last for last in last_results if last in record.federations), None)
         self._others = record.list_other_results(identity)
-        if owner.record is None and self.is_last:
+        was_deployed = bool(find_earlier_user(paths, listing))
+        if owner.record is None and self.is_last and (was_deployed or only_reads):
             # After `remove` of an earlier release, only their names tell whose files these are.
             self.own.add_results(list_node_results(identity, nodes, paths, listing))
 

@@ -40,6 +40,7 @@ class MachineOwner:
         unit_files: the paths of the unit files that exist.
         started_units: the names of the units that `--apply` has started.
         runs_folder: the run folder of the cloud's unit; "": there is none.
+        users: the users of the units.
     """
 
     record: MachineRecord | None
@@ -49,6 +50,7 @@ class MachineOwner:
     unit_files: Sequence[str]
     started_units: Sequence[str]
     runs_folder: str
+    users: Sequence[str]
 
     @classmethod
     def from_lines(cls, lines: Mapping[str, Sequence[str]]) -> MachineOwner:
@@ -69,9 +71,8 @@ class MachineOwner:
             installed = _identify_installed_files(topology, decode("authority"), recorded)
         config = "".join(lines["config"])
         runs = "".join(lines["unit_runs"][:1])
-        return cls(
-            record, config, topology, installed, lines["unit_file"], lines["started_unit"], runs
-        )
+        units = (lines["unit_file"], lines["started_unit"])
+        return cls(record, config, topology, installed, *units, runs, lines["unit_user"])
 
     @property
     def federations(self) -> list[FederationResults]:
@@ -83,10 +84,14 @@ class MachineOwner:
         """Whether the record has the installed federation as it is."""
         return any(last.identity == self.installed for last in self.federations[-1:])
 
+    @property
+    def last_user(self) -> FederationIdentity | None:
+        """The federation that is installed, or else the one that was installed last."""
+        return self.installed or next((last.identity for last in self.federations[-1:]), None)
+
     def is_last_user(self, identity: FederationIdentity) -> bool:
-        """Return False if another federation is installed, or else was the last to be installed."""
-        recorded = (last.identity for last in self.federations[-1:])
-        return (self.installed or next(recorded, identity)).is_same(identity)
+        """Return False if `last_user` is another federation."""
+        return (self.last_user or identity).is_same(identity)
 
     def list_foreign_paths(self, identity: FederationIdentity) -> set[str]:
         """Return the run folders and the STATE/nodes/NAME that the record gives only to others."""
@@ -116,6 +121,8 @@ class MachineOwner:
             )
         if not installed.is_same(identity):
             *first, last = installed.list_differences(identity)
+            if last == "project folder" and not installed.origin:
+                last = "perhaps its project folder, which an earlier release has not recorded"
             raise RunFailed(
                 f"this machine has nodes of another federation, {installed.name}, which differs "
                 f"in its {', '.join(first)} and {last}",

@@ -50,6 +50,7 @@ class MachineRecord(BaseModel):
         files: the topology, certificates, code and unit files.
         folders: the folders, each of which is deleted only when it is empty.
         environments: the venvs into which hierfl was installed.
+        users: the users as whom nodes have run.
     """
 
     format: int = RECORD_FORMAT
@@ -57,6 +58,7 @@ class MachineRecord(BaseModel):
     files: list[str] = []
     folders: list[str] = []
     environments: list[str] = []
+    users: list[str] = []
 
     def take_results(self, identity: FederationIdentity) -> FederationResults:
         """Remove a federation's results from the record, and return them.

@@ -32,6 +32,8 @@ _SENTENCE_BY_KEPT_KIND = {
     "venv": "{} stays, because hierfl has not made it; pip can uninstall hierfl there",
 }
 
+_LEDGER_MARK = ".privacy.json"
+
 _DATA_MODE = 0o400
 """Among the code, only a node's own data have this mode."""
 
@@ -189,9 +191,9 @@ def _describe_rest(contents: MachineContents, paths: HostPaths) -> Iterator[str]
             name = results.identity.name
             yield f"the results of {whose} federation, as {name}, stay: {_join_paths(left)}"
     foreign = [*contents.iter_foreign_paths([paths.runs, paths.nodes, paths.work])]
-    if any(path.endswith(".privacy.json") for path in foreign):
+    if any(_LEDGER_MARK in basename(path) for path in foreign):
         yield f"the privacy ledgers stay in {paths.nodes}"
-    if foreign := [path for path in foreign if not path.endswith(".privacy.json")]:
+    if foreign := [path for path in foreign if _LEDGER_MARK not in basename(path)]:
         yield f"not surely made by hierfl, and so kept: {_join_paths(foreign)}"
     if contents.is_last and listing.list_children(paths.config):
         yield f"{paths.config} stays, because it has data or other files"

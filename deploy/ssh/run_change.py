@@ -6,18 +6,26 @@ Without `repeat`, a run is its settings and its code, and its folder is named af
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import shlex
+from collections.abc import Iterator
 from contextlib import suppress
 
 from hierfl.config import CLOUD
-from hierfl.deploy.ssh.desired_state import INITIAL_MODEL_FILE, DesiredHostState
+from hierfl.config.digest import compute_config_digest
+from hierfl.config.read import read_config
+from hierfl.config.renamed_keys import list_key_names
+from hierfl.deploy.ssh.desired_state import INITIAL_MODEL_FILE, DesiredHostState, is_run_code
 from hierfl.deploy.ssh.host_facts import HostFacts
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.machine_contents import MachineContents
 from hierfl.deploy.ssh.scripts import build_script_call, decode_lines
 from hierfl.deploy.ssh.ssh import RemoteShell
+from hierfl.errors import HierflError
 from hierfl.file_names import RunFiles
-from hierfl.runs.code_record import CodeRecord, format_file_names
+from hierfl.runs.code_record import CodeRecord
+from hierfl.units import join_names
+
+MAX_NAMED_CAUSES = 5
 
 
 def keep_earlier_run_folder(
@@ -60,6 +68,19 @@ def list_changed_code(desired: DesiredHostState, current: HostFacts) -> list[str
     ]
 
 
+def list_deleted_code(desired: DesiredHostState, current: HostFacts) -> list[str]:
+    """Return the modules and settings that `--apply` has sent, and that this computer lacks now."""
+    code = f"{desired.host.paths.code}/"
+    recorded = current.owner.record.files if current.owner.record else ()
+    sent = {*recorded} & {*current.managed_files}
+    return [
+        path.removeprefix(code)
+        for path in sorted(sent - {entry.path for entry in desired.entries})
+        if path.startswith(code) and not path.startswith(desired.kept_folders)
+        if is_run_code(path)
+    ]
+
+
 def has_runs_to_move(
     desired: DesiredHostState, current: HostFacts, contents: MachineContents
 ) -> bool:
@@ -76,25 +97,47 @@ def has_runs_to_move(
     )
 
 
-def report_run_change(
-    desired: DesiredHostState,
-    current: HostFacts,
-    contents: MachineContents,
-    report: Callable[[str], None],
-) -> None:
-    """Say that the hub turns to another run, if it does."""
+def describe_run_change(
+    desired: DesiredHostState, current: HostFacts, contents: MachineContents, last_run: str
+) -> Iterator[str]:
+    """Yield lines on what becomes of `last_run`, the folder of the hub's last single run."""
     existing = contents.listing.paths
-    before = current.runs_folder
-    if before not in existing or desired.run_folder in ("", before) or desired.runs_folder:
+    if last_run not in existing or not desired.run_folder or desired.runs_folder:
+        return
+    if desired.run_folder == last_run:
+        if current.owner.topology not in ("", desired.topology):
+            yield f"this change begins no other run: {last_run} is in use until `train` starts over"
         return
     if desired.run_folder in existing:
-        report(f"these settings and this code have a run already, in {desired.run_folder}")
+        yield f"these settings and this code have a run already, in {desired.run_folder}"
     else:
-        files = list_changed_code(desired, current)
-        files = [file for file in files if file != INITIAL_MODEL_FILE]
-        cause = f"code ({format_file_names(files)}) begins" if files else "settings begin"
-        report(f"the changed {cause} another run, in {desired.run_folder}")
-    report(f"the earlier run stays in {before}")
+        yield f"another run begins in {desired.run_folder}{_format_causes(desired, current)}"
+    yield f"the earlier run stays in {last_run}"
+
+
+def _format_causes(desired: DesiredHostState, current: HostFacts) -> str:
+    """Return ", after a change of ..." with the keys and files; "" if they are not known."""
+    try:
+        before, now = (
+            compute_config_digest(read_config(text))
+            for text in (current.owner.topology, desired.topology)
+        )
+    except HierflError:
+        return ""
+    keys = [list_key_names(key)[0] for key in before.find_differing_keys(now)]
+    files = [*list_changed_code(desired, current), *list_deleted_code(desired, current)]
+    names = [*("start_from" if file == INITIAL_MODEL_FILE else file for file in files), *keys]
+    return f", after a change of {join_names(names, MAX_NAMED_CAUSES)}" if names else ""
+
+
+def build_moving_script(desired: DesiredHostState, former_folder: str) -> str:
+    """Return a script that moves the repeated runs, also into a state folder that is new."""
+    host = desired.host
+    lines = [
+        f"[ -d {folder} ] || install -d -m {mode} -o {host.user} -g root {folder}"
+        for folder, mode in ((host.paths.state, 750), (host.paths.runs, 700))
+    ]
+    return "\n".join([*lines, shlex.join(["mv", "-T", former_folder, desired.run_folder])])
 
 
 def build_keeping_script(host: InventoryHost, run_folder: str) -> str:

@@ -29,6 +29,9 @@ from hierfl.runs.status import describe_progress
 
 _CTRL_C_NOTE = "Ctrl-C stops only the watching."
 
+RECONNECT_S = 15.0
+"""Seconds for which a node may be missing between two runs before it is named."""
+
 EXIT_SURVEYS = 3
 """The number of surveys after a run's failure during which the cloud's exit code is awaited."""
 
@@ -83,7 +86,7 @@ def train_now(
             lost = f"the connection to {hub.host.name} is lost, which stops only the watching"
             raise RunFailed(f"{lost}\n{error.message}", again) from None
         for line in _format_results(deployment, runs, progress.find_result(runs)):
-            print(escape_unprintable(line))
+            print(escape_unprintable(deployment.fill_in_commands(line)))
 
 
 class RunProgress:
@@ -115,7 +118,7 @@ class RunProgress:
         for line in _describe_progress(runs):
             if line not in self._shown_lines:
                 self._shown_lines.add(line)
-                print(escape_unprintable(line), flush=True)
+                print(escape_unprintable(self._deployment.fill_in_commands(line)), flush=True)
         self._check_for_failure(cloud, runs)
         return False
 
@@ -151,8 +154,9 @@ def _describe_progress(runs: HubRuns) -> Iterator[str]:
         progress = describe_progress({**status, "state": "running"})
         yield f"{run}{progress}  {status['figures']}".rstrip()
         yield from (f"waiting for {line}" for line in status.get("awaited", ()))
-    elif runs.read_pause():
-        for name, absence in runs.describe_absent_nodes().items():
+    elif pause := runs.read_pause():
+        # Nodes connect anew before each run.
+        for name, absence in runs.describe_absent_nodes(pause["written"] - RECONNECT_S).items():
             yield f"{name} is {absence}"
 
 

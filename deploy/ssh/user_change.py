@@ -29,6 +29,6 @@ def iter_chown_commands(desired: DesiredHostState, contents: MachineContents) ->
     folders |= own_folders & {paths.nodes, paths.runs, paths.work}
     for path in (*trees, *sorted(folders)):
         owner = listing.paths[path].owner if path in listing.paths else host.user
-        if owner != host.user:
+        if owner != host.user and owner in contents.record.users:
             options = ["-h"] if path in folders else ["-hR", f"--from={owner}"]
             yield shlex.join(["chown", *options, host.user, path])

@@ -365,15 +365,14 @@ def _open_fleet(topology: Path, hosts: Path | None, sets: list[str], ask_sudo: b
 
 def _read_code(deployment: Deployment, topology: Path, hosts: Path | None) -> HostCode | None:
     """Return the user's code; if this computer lacks it, say so and return None."""
-    from hierfl.deploy.ssh.host_code import HostCode
+    from hierfl.deploy.ssh.host_code import HostCode, find_absent_code
 
-    private = [_find_hosts_file(topology, hosts), topology]
-    try:
-        return HostCode(deployment.config, deployment.inventory, private)
-    except ConfigError as error:
-        reason = escape_unprintable(error.message)
-        print(f"warning: the machines' code is not compared with yours: {reason}", file=sys.stderr)
+    if absent := find_absent_code(deployment.config):
+        reason = f"this computer has no {escape_unprintable(absent)}"
+        print(f"warning: the machines' code is not compared, since {reason}", file=sys.stderr)
         return None
+    private = [_find_hosts_file(topology, hosts), topology]
+    return HostCode(deployment.config, deployment.inventory, private)
 
 
 def _check_adoption(adopt: bool, apply: bool) -> None:

@@ -93,7 +93,7 @@ def test_from_an_own_model_to_labelled_curves(tmp_path: Path) -> None:
 
         type_next("hierfl certs")
         assert "How good is the model?" in type_next("hierfl deploy train")
-        assert "the changed settings begin another run" in type_next("hierfl deploy tree.yaml")
+        assert "algorithm.lr\n" in type_next("hierfl deploy tree.yaml")
         second = re.search(r"--out (\S+)", hub.show("hierfl-cloud", "ExecStart"))[1]
         hub.wait("test", "-e", f"{second}/latest.safetensors")
         shelf.run("systemctl", "kill", "--signal", "STOP", "hierfl-device@pi-2")
@@ -103,7 +103,7 @@ def test_from_an_own_model_to_labelled_curves(tmp_path: Path) -> None:
 
         net = folder / "net.py"
         net.write_text(net.read_text().replace("16", "64"))
-        assert "the changed code (net.py) begins another run" in type_next("hierfl deploy train")
+        assert "after a change of net.py\n" in type_next("hierfl deploy train")
         fetched = type_next("hierfl deploy fetch")
         type_next("hierfl report")
         report = (folder / "results/report.html").read_text()

@@ -158,7 +158,7 @@ def test_a_package_changes_and_crashes(lab: Lab, tmp_path: Path, wheel: Path) ->
     assert [line.partition(" /var/lib/hierfl/runs/")[0] for line in again["hub"]] == [
         topology,
         "/etc/systemd/system/hierfl-cloud.service changed",
-        "the changed settings begin another run, in",
+        "another run begins in",
         "the earlier run stays in",
         "hierfl-cloud restarted",
     ]
@@ -226,7 +226,7 @@ def test_a_deployment_of_an_edited_model_keeps_the_unfinished_run(lab: Lab, tmp_
     (file,) = hub.root.glob("var/lib/hierfl/runs/*/metrics.jsonl")
     before = file.read_text()
     write_network(tmp_path, 8)
-    assert "the changed code (nets.py) begins another run" in "".join(federation.apply()["hub"])
+    assert "after a change of nets.py" in "".join(federation.apply()["hub"])
     trained(hub)
     assert file.read_text() == before
     write_network(tmp_path)

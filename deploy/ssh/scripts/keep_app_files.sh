@@ -1,5 +1,5 @@
 #!/bin/sh
-# Stops the cloud, and copies the files that its ServerApp has saved during a run into that run.
+# Copies the files that a stopped ServerApp has saved during a run into that run.
 # The next run reuses the working folder, and may overwrite them there.
 set -eu
 . ./deployed.sh
@@ -9,7 +9,6 @@ copies=$run/$3
 cd /
 
 if [ -d "$work" ] && [ -f "$run/config.yaml" ]; then
-  systemctl stop hierfl-cloud.service
   set -- -newer "$run/config.yaml"
   [ ! -f "$run/summary.json" ] || set -- "$@" ! -newer "$run/summary.json"
   # shellcheck disable=SC2016

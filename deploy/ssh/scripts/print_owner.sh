@@ -17,6 +17,7 @@ for file in $unit_files; do
   [ -f "$file" ] || continue
   printf 'unit_file %s\n' "$file"
   sed -n 's/^ExecStart=.* --out \([^ ]*\).*/unit_runs \1/p' "$file"
+  sed -n 's/^User=/unit_user /p' "$file"
   folder=$(sed -n 's|^ExecStart=.* \([^ ]*\)/topology.yaml .*|\1|p' "$file")
   installed_config=${folder:-$installed_config}
 done

@@ -305,7 +305,8 @@ def prepare_initial_model(
             if config.repeat is None:
                 raise
             model = build_flat_model(config, task, facts)
-            doubt = f"the training starts from scratch, as the data have changed: {error.message}"
+            cause = f"the data or the network have changed: {error.message}"
+            doubt = f"the training starts from scratch, as {cause}"
             log.warning("%s", doubt)
             initial = InitialModel(
                 model, task, facts, error.message, doubts=(doubt,), is_start_unfit=True

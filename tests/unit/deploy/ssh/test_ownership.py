@@ -138,8 +138,6 @@ def test_what_is_in_the_way_is_refused_before_any_change(
     students, tmp_path, file, mode, problem
 ) -> None:
     student = students[0]
-    assert student.deploy("--apply").code == 0 and student.deploy("remove").code == 0
-    write_file(Path(get_record_path()), {"format": 1})  # so that nothing is inferred
     write_file(tmp_path / file, "mine")
     for folder in Path(file).parents[:-1]:
         (tmp_path / folder).chmod(mode)
@@ -147,7 +145,70 @@ def test_what_is_in_the_way_is_refused_before_any_change(
     before = describe_paths(*watched)
     done = student.deploy("--apply")
     assert done.code == 1 and problem in done.err and "`paths." in done.err
+    assert student.deploy("remove", "--purge", "--yes").code == 0
     assert describe_paths(*watched) == before
+
+
+def test_what_the_owner_makes_later_stays_the_owners(students) -> None:
+    student = students[0]
+    Path(student.paths.state).mkdir()
+    student.train()
+    cached = write_file(Path(student.paths.cache, "pip/wheel"), "")
+    assert "nothing to change" in student.deploy("--apply").out and cached.owner() == "root"
+
+
+def test_without_a_record_the_runs_of_other_nodes_are_not_taken(students) -> None:
+    first, second = students
+    files = first.train()
+    # As in the config.yaml of a deployed run.
+    write_file(
+        files[0], yaml.safe_dump(first.tree | {"name": "demo", "folder": first.paths.config})
+    )
+    first.deploy("remove")
+    second.train()
+    Path(get_record_path()).unlink()
+    assert str(files[0].parent) in second.deploy("fetch", "--out", "out").out
+    assert second.deploy("remove", "--purge", "--yes").code == 0
+    assert all(file.exists() for file in files) and not Path("out/2").exists()
+
+
+def test_a_name_from_the_manual_is_no_licence_to_purge(students) -> None:
+    first, second = students
+    first.tree["name"] = "shelf"
+    second.tree, second.host = first.tree, first.host
+    second.make_keys()
+    files = first.train()
+    assert second.deploy("remove", "--purge", "--yes").code == 1
+    assert all(file.exists() for file in files)
+    assert "adopting the nodes and results of shelf" in second.deploy("--apply").out
+
+
+def test_a_removed_federation_that_is_not_in_the_way_is_not_adopted(students) -> None:
+    first, second = students
+    files = first.train()
+    first.deploy("remove")
+    assert "adopting" not in second.deploy("--apply", "--adopt").out
+    second.deploy("remove", "--purge", "--yes")
+    assert all(file.exists() for file in files)
+
+
+def test_train_names_a_file_that_was_deleted(students, monkeypatch) -> None:
+    student = students[0]
+    monkeypatch.syspath_prepend(student.folder)
+    student.tree["model"] = "owned_package:build"
+    write_file(student.folder / "owned_package/__init__.py", "")
+    settings = write_file(student.folder / "owned_package/widths.json", [8])
+    student.train()
+    settings.unlink()
+    assert "owned_package/widths.json has changed" in student.deploy("train").err
+
+
+def test_repeated_runs_move_to_a_new_state_folder(students, tmp_path) -> None:
+    student = students[0]
+    student.tree["repeat"] = {"every": "1h"}
+    (student.train()[0].parent / "1").mkdir()
+    student.host["paths"]["state"] = str(tmp_path / "disk/state")
+    assert student.deploy("--apply").code == 0 and (tmp_path / "disk/state/runs/demo/1").is_dir()
 
 
 @pytest.mark.parametrize(
@@ -205,6 +266,7 @@ def test_nodes_do_not_replace_the_models_that_another_federation_has_left(studen
     second.make_keys()
     done = second.deploy("--apply")
     assert done.code == 1 and "has left" in done.err and "first.model" in done.err
+    assert "adopting the nodes and results" in second.deploy("--apply", "--adopt").out
 
 
 def test_a_federation_stays_itself_through_one_change_after_another(students, tmp_path) -> None:
@@ -231,7 +293,8 @@ def test_a_federation_stays_itself_through_one_change_after_another(students, tm
         ("demo", {"nodes": "b", "origin": "b"}, True),
         ("demo", {"authority": "b", "origin": "b"}, False),
         ("demo", {"authority": "", "nodes": "b", "origin": "b"}, False),
-        ("site", {"authority": "b", "origin": "b"}, True),
+        ("site", {"authority": "b", "origin": "b"}, False),
+        ("site", {"authority": "", "nodes": "b", "origin": "b"}, True),
         ("site", {"authority": "b", "nodes": "b"}, False),
         ("site", {"name": "other"}, True),
         ("site", {"name": "other", "origin": "b"}, False),
@@ -263,9 +326,10 @@ def test_changed_code_begins_another_run_and_an_upgrade_none(students, monkeypat
     assert "another run" not in student.deploy("--apply").out
     net.write_text("WIDTH = 9\n")
     text = student.deploy("--apply").out
-    assert "the changed code (owned_net.py) begins another run" in text
+    assert "another run begins" in text and "after a change of owned_net.py\n" in text
     assert f"the earlier run stays in {first}" in text
     second = student.train()[0].parent
+    assert "begins no other run" in student.deploy("--apply", "--set", "data.root=/srv").out
 
     # 0.11.0 has named the folder after the settings alone, and has written no record.
     config = load_resolved_config(student.folder / "tree.yaml", [])

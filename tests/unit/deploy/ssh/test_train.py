@@ -190,6 +190,10 @@ def test_other_code_is_named_also_on_a_single_machine(trained, play, hierfl, mon
     done = hierfl(*TRAIN)
     assert done.code == 2 and "installed on pi-2:\n  shelf_layers.py has changed\n" in done.err
 
+    Path("shelf_net.py").write_text("import shelf_layers (\n")
+    done = hierfl(*TRAIN)
+    assert done.code == 2 and "shelf_net.py" in done.err
+
     Path("shelf_net.py").unlink()  # as on a computer that has only the two YAML files
     play(lambda: trained.finish_run(2, describe_model("b", "a")))
     done = hierfl(*TRAIN)
