@@ -321,7 +321,9 @@ class EFLionRound(TallyRound):
     def _make_scaled_signs_reader(self, device: int) -> Callable[[slice], np.ndarray]:
         """Return a function that computes S_k b_k for a slice."""
         scales = self._get_clipped_scales(device)
-        if (missed := self._missed_steps[device]) and device in self._scales:
+        missed = self._missed_steps[device]
+        # `trust` judges a device by its ballots, so a few large ones would escape it.
+        if missed and device in self._scales and self._algorithm.aggregation.method != "trust":
             scales = partial(_read_with_raised_limit, self._scales[device], scales, missed + 1)
         bits = self._ballots[device]
 

@@ -181,9 +181,13 @@ def test_an_edge_that_missed_a_round_has_the_global_control_variate_again(
     assert np.array_equal(east.state["common"], west.state["common"])
 
 
-def sum_late_means(magnitude: float, steps_with_ballot: Sequence[int]) -> float:
+def sum_late_means(
+    magnitude: float, steps_with_ballot: Sequence[int], method: str = "clip"
+) -> float:
     """Return what a fourth device adds to the means of 12 steps, beside three that send 1."""
-    algorithm = EFLion(LAYOUT, Settings(steps=12, counts_late_ballots=True))
+    algorithm = EFLion(
+        LAYOUT, Settings(steps=12, options={"aggregation": method}, counts_late_ballots=True)
+    )
     edge_round = algorithm.edge_round(algorithm.edge_state(), [10] * 4)
 
     def make_ballot(value: float) -> bytes:
@@ -208,3 +212,7 @@ def test_a_late_ballot_has_the_weight_of_any_other(steps: Sequence[int]) -> None
 @pytest.mark.parametrize("steps", [range(1, 13), (3, 6, 9, 12), (1, 2, 12), (12,)])
 def test_a_device_gains_no_say_by_delaying_ballots_with_huge_scales(steps: Sequence[int]) -> None:
     assert sum_late_means(1e6, steps) == pytest.approx(12, rel=1e-3)  # 4 times the median, of 4
+
+
+def test_with_trust_a_rare_ballot_is_clipped_like_any_other() -> None:
+    assert sum_late_means(1e6, [12], "trust") == pytest.approx(1, rel=1e-3)
