@@ -112,13 +112,29 @@ class TrainingDevice(RoundFollower):
         if self._counts_late_ballots:
             progress.answered_steps.append(step)
             at = replace(at, first_step=progress.first_step or step)
-        may_be_last = self.config.may_end_with_any_ballot or step == self._max_steps
-        ballot = self.replica.compute_ballot(at, may_be_last)
+        ballot = self.replica.compute_ballot(at, self._may_be_last_ballot(step))
         if self._counts_late_ballots and not ballot.abstains:
             progress.first_step = at.first_step
         if step == self._max_steps:
             self._wait_for_checkpoint()
         return ballot
+
+    def _may_be_last_ballot(self, step: int) -> bool:
+        """Return whether the ballot of a step carries the model's buffers, as a last one must.
+
+        A late ballot is the device's last if it arrives in the last step. The device expects that
+        if the ballot may be up to twice as late as its previous one. Its first ballot has the
+        buffers too, so that the edge has some of each device, however late the others are.
+        """
+        if self._has_round_time or step == self._max_steps:
+            return True
+        if not self._counts_late_ballots:
+            return False
+        earlier_steps = self.round_state.answered_steps[:-1]
+        if not earlier_steps:
+            return True
+        missed_steps = step - earlier_steps[-1] - 1
+        return step + 2 * missed_steps >= self._max_steps
 
     # -- the device's parts ----------------------------------------------------------------------
 

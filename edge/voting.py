@@ -416,7 +416,10 @@ class VotingRound:
         step = self.journal.step
         abstains = ballot.abstains
         child.voter.answered = step
-        may_be_last = step == self._max_steps or self._config.may_end_with_any_ballot
+        # With `round_time`, any step can be the last, so each ballot carries the buffers.
+        may_be_last = child.voter.asked == self._max_steps or self._round_seconds is not None
+        # If late ballots count, the device decides which of its earlier ballots may be its last.
+        may_be_last |= self._counts_late_ballots and bool(ballot.buffers)
         size = self._buffers.size if may_be_last and not abstains else 0
         buffers = (
             vector_from_bytes(ballot.buffers, size) if size or ballot.buffers else _EMPTY_VECTOR

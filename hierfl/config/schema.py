@@ -393,11 +393,6 @@ class Config(FormerConfigKeys):
         sizes = self.algorithm.batch_size
         return [] if isinstance(sizes, int) else _find_unmatched_patterns(sizes, self.tree.devices)
 
-    @property
-    def may_end_with_any_ballot(self) -> bool:
-        """Whether any ballot can be a device's last of a round, and so has the model's buffers."""
-        return self.algorithm.round_time is not None or self.quorum.counts_late_ballots
-
     def quorum_of(self, parent: str) -> float:
         """Return the share of a parent's children that must answer in a step or a round."""
         return self.quorum.devices if parent in self.tree.clusters else self.quorum.edges

@@ -36,7 +36,7 @@ def get_ballot_sum_factory(
         algorithm_type.integers == Algorithm.integers
         and algorithm_type.figures == Algorithm.figures
     )
-    # Late ballots belong to different steps, and each has the model's buffers.
+    # Late ballots belong to different steps, and some have the model's buffers.
     needs_each = config.quorum.counts_late_ballots or needs_single_ballots(algorithm)
     if config.is_masked or not are_signs or needs_each:
         return None

@@ -141,6 +141,17 @@ def test_batch_norm_has_the_statistics_of_a_device_that_is_not_asked_in_the_last
     np.testing.assert_allclose(saved, inputs.mean(0), atol=1e-5)
 
 
+def test_a_device_sends_its_buffers_only_twice_in_a_round(tmp_path):
+    sets = [f"model={__name__}:build_with_batch_norm", "algorithm.name=hier-signsgd"]
+    sets.append("speeds={'*': 1s}")
+    waiting = run(tmp_path / "waiting", *WAITING, *sets)
+    late = run(tmp_path / "late", *LATE, *sets)
+    buffer_bytes = 4 * sum(buffer.numel() for buffer in build_with_batch_norm().buffers())
+    added = late.summary["bytes"]["device_up"] - waiting.summary["bytes"]["device_up"]
+    assert added == ROUNDS * len(SAMPLES) * buffer_bytes
+    assert model(late) == model(waiting)
+
+
 def test_a_step_waits_for_a_ballot_if_its_quorum_has_abstained(tmp_path):
     result = run(tmp_path, *LATE, f"algorithm.name={__name__}:AbstainingSignSGD")
     assert result.device_shares["d"].ballots == ROUNDS * STEPS
