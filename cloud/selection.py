@@ -43,9 +43,9 @@ class ModelSelection:
     """Decides from the evaluations when a run stops, and which model the nodes keep.
 
     An evaluation for which a connected device was late decides nothing, however often that occurs.
-    Once a device has left, two models are compared on the devices that have evaluated both. When a
-    device joins, the comparison starts again from the present model, because the best one was never
-    tested on that device.
+    Only the last model must be judged even so. For it, and once a device has left, two models are
+    compared on the devices that have evaluated both. When a device joins, the comparison starts
+    again from the present model, because the best one was never tested on that device.
 
     With `repeat`, the previous run's (former) model is kept if the new model is worse. Both are
     evaluated on this run's held-out data; the former model is this run's first base.
@@ -61,7 +61,7 @@ class ModelSelection:
             that run.
         best: the round of the best model so far, and its value of the metric; None: no evaluation.
         best_coverage: the devices and samples on which that value was measured; None: unknown.
-        late_evaluations: the number of evaluations that were ignored, because a device was late.
+        late_evaluations: the number of evaluations for which a connected device was late.
         stop_reason: the reason for stopping early; "" while the run should continue.
     """
 
@@ -95,7 +95,7 @@ class ModelSelection:
         return rounds
 
     def add_evaluation(
-        self, round_: int, metrics: Figures, coverage: Coverage | None = None
+        self, round_: int, metrics: Figures, coverage: Coverage | None = None, is_last: bool = False
     ) -> bool:
         """Handle an evaluation; return whether the model is the best so far.
 
@@ -103,6 +103,7 @@ class ModelSelection:
             round_: the round after which the model was evaluated; 0: it is the former model.
             metrics: the metrics; None or NaN stands for a value that is not finite.
             coverage: the devices and samples that the metrics cover; None: always the same.
+            is_last: whether no round follows.
 
         Raises:
             ConfigError: if the task does not compute the metric.
@@ -128,9 +129,13 @@ class ModelSelection:
         is_partial = coverage is not None and bool(coverage.missing)
         self._partial_evaluations = self._partial_evaluations + 1 if is_partial else 0
         is_best = False
-        if coverage is not None and coverage.late:
-            self.late_evaluations += 1
-        elif 0 < self._incomplete_evaluations <= MAX_MISSED_EVALUATIONS:
+        is_late = coverage is not None and bool(coverage.late)
+        self.late_evaluations += is_late
+        if is_late:
+            is_ignored = not is_last
+        else:
+            is_ignored = 0 < self._incomplete_evaluations <= MAX_MISSED_EVALUATIONS
+        if is_ignored:
             log.debug("round %d: the model is not compared, because a device is late", round_)
         elif _is_finite(value) and self._replaces_best(round_, value, coverage, margin):
             is_best = True
@@ -146,7 +151,7 @@ class ModelSelection:
             self._kept_value = value
             self._kept_noise = noise
             self._kept_coverage = coverage
-        if self.best is not None and not (coverage and coverage.late):
+        if self.best is not None and not is_late:
             self._check_early_stopping(*self.best)
         return is_best
 

@@ -256,7 +256,8 @@ class CloudTraining:
         """Return whether the model after a round is the best so far, which nodes keep."""
         selection = self._selection
         keeps_best = self._config.evaluate.keep_best
-        is_best = selection.add_evaluation(round_, metrics, coverage) and keeps_best
+        is_last = round_ == self._config.algorithm.rounds
+        is_best = selection.add_evaluation(round_, metrics, coverage, is_last) and keeps_best
         # The model after a round is the base of the next one.
         self._rounds.compared_rounds = [
             compared + 1 for compared in selection.list_compared_rounds()

@@ -9,6 +9,7 @@ import pytest
 from hierfl.cloud.selection import ModelSelection
 from hierfl.config.sections import Evaluate
 from hierfl.errors import ConfigError
+from hierfl.runs.coverage import CommonMetric, Coverage
 
 
 def run(settings: Evaluate, *values: float | None) -> tuple[ModelSelection, list[int]]:
@@ -62,3 +63,15 @@ def test_an_unknown_metric_is_named_in_the_error() -> None:
     assert not ModelSelection(Evaluate()).add_evaluation(
         1, {"mse": 1.0}
     )  # nobody has asked for the loss
+
+
+@pytest.mark.parametrize(("earlier", "best_round"), [(0.3, 9), (0.99, 1)])
+def test_the_last_model_is_judged_although_a_device_stays_late(earlier, best_round) -> None:
+    selection = ModelSelection(Evaluate(keep_best=True, metric="accuracy", stop_at=0.9))
+    selection.add_evaluation(1, {"accuracy": 0.3}, Coverage(4, 400, "all"))
+    common = CommonMetric(samples=300, new=0.95, earlier=earlier, has_joined=False)
+    partial = Coverage(3, 300, "some", common, missing=1, late=1)
+    for round_ in range(2, 10):
+        assert selection.best[0] == 1
+        selection.add_evaluation(round_, {"accuracy": 0.95}, partial, is_last=round_ == 9)
+    assert selection.best[0] == best_round and not selection.stop_reason
