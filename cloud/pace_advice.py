@@ -172,6 +172,9 @@ def _advise_late_ballots(
     # With `mobility`, it is not known which devices share an edge.
     if config.mobility is not None or find_conflicts(find_run_setup(followed)):
         return None
+    # A round's last step would not wait for such a ballot, so its device might never be heard.
+    if max(work.usual.step_s.values()) >= config.quorum.step_timeout:
+        return None
     tried = (_try_quorum(quorum, work, samples, summary) for quorum in ADVISED_QUORUMS)
     return max(filter(None, tried), key=lambda advice: advice["saved_share"], default=None)
 

@@ -121,3 +121,14 @@ def test_the_pasted_quorum_saves_what_the_advice_says(tmp_path, sets):
 def test_sizes_are_advised_where_late_ballots_are_refused_or_unfit(tmp_path, sets):
     summary = run(tmp_path, *FLEET, *sets).summary
     assert ADVICE_KEYS & summary.keys() == {"batch_advice"}
+
+
+def test_late_ballots_are_not_advised_for_a_device_beyond_the_step_timeout(tmp_path):
+    sets = [
+        *FLEET,
+        "speeds={'*': 12s + 1ms/sample, east-3: 35s + 1ms/sample}",
+        "algorithm.edge_steps=20",
+        "algorithm.rounds=1",
+    ]
+    assert "late_advice" in run(tmp_path / "patient", *sets, "quorum.step_timeout=60").summary
+    assert "late_advice" not in run(tmp_path / "usual", *sets, "quorum.step_timeout=30").summary
