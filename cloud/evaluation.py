@@ -27,7 +27,7 @@ from hierfl.learning.training.baselines import compute_baselines
 from hierfl.learning.training.evaluation import (
     check_metrics,
     check_noisy_metrics,
-    choose_evaluation_batch_size,
+    choose_central_batch_size,
     compute_evaluation_sums,
     compute_metrics_from_devices,
     make_no_evaluation_data_error,
@@ -198,7 +198,7 @@ class ModelEvaluator:
 
     def _compute_metrics(self, samples: SampleSet) -> tuple[EvaluationSums, Figures]:
         # In one turn: a device of this process may share a list that `compute` reads and empties.
-        size = choose_evaluation_batch_size(self._config.algorithm.min_batch_size)
+        size = choose_central_batch_size(self._config)
         sums = compute_evaluation_sums(self._task, self._model, samples, size)
         return sums, compute_metrics_from_devices(self._task, sums)
 

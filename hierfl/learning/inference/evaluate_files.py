@@ -37,7 +37,11 @@ from hierfl.learning.runtime.user_code import (
     guard_user_code,
     import_user_object,
 )
-from hierfl.learning.training.evaluation import choose_evaluation_batch_size, evaluate_model
+from hierfl.learning.training.evaluation import (
+    choose_central_batch_size,
+    choose_evaluation_batch_size,
+    evaluate_model,
+)
 from hierfl.learning.training.node_data import (
     NodeData,
     convert_to_samples,
@@ -86,6 +90,8 @@ def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -
     if not targets:
         return {}
     batch_size = choose_evaluation_batch_size(run.config.algorithm.min_batch_size)
+    if data is None:
+        batch_size = choose_central_batch_size(run.config)
     return evaluate_model(run.task, model, samples.drop_short_batch(), batch_size)
 
 

@@ -101,6 +101,12 @@ def choose_evaluation_batch_size(batch_size: int) -> int:
     return 4 * batch_size
 
 
+def choose_central_batch_size(config: Config) -> int:
+    """Return the batch size for the cloud's test data, which need not fit a device's memory."""
+    size = choose_evaluation_batch_size(config.algorithm.min_batch_size)
+    return max(MIN_EVALUATION_BATCH_SIZE, size)
+
+
 def choose_modest_batch_size(task: Task, limit: int = MIN_EVALUATION_BATCH_SIZE) -> int:
     """Return a batch size up to `limit` with which every device can apply a task's model."""
     if not hasattr(task, "config"):  # a program can use a task outside of a run
@@ -155,7 +161,9 @@ def compute_metric_sums(
         ConfigError: if the task's metrics are invalid.
     """
     has_small_batches = 0 < (samples.batch_size or 0) < MIN_EVALUATION_BATCH_SIZE
-    batch_size = samples.batch_size or batch_size or choose_modest_batch_size(task)
+    batch_size = samples.batch_size or _avoid_lone_sample(
+        batch_size or choose_modest_batch_size(task), len(samples)
+    )
     known_axes = _sample_axes.setdefault(model, {})
     if (axes := known_axes.get(type(task))) is None:
         axes = known_axes[type(task)] = _find_sample_axes(task, model, samples, batch_size)
@@ -188,6 +196,17 @@ def compute_metric_sums(
         except (RuntimeError, IndexError):
             raise _make_shape_error(name) from None
     return total
+
+
+def _avoid_lone_sample(batch_size: int, count: int) -> int:
+    """Raise a small batch size until the last batch has several samples, as some models need.
+
+    >>> _avoid_lone_sample(8, 97), _avoid_lone_sample(8, 98)
+    (9, 8)
+    """
+    while batch_size < min(count, MIN_EVALUATION_BATCH_SIZE) and count % batch_size == 1:
+        batch_size += 1
+    return batch_size
 
 
 @contextmanager
