@@ -376,7 +376,7 @@ SMALL_CLUSTER = _make_feature(
 PERSONAL = make_key_feature("personal")
 BALANCE = make_key_feature("loss.balance")
 ROUND_TIME = make_key_feature("algorithm.round_time")
-LATE_BALLOTS = _make_value_feature("quorum.late", "count", None)
+LATE_BALLOTS = make_key_feature("quorum.late")
 FULL_QUORUM = _make_feature(
     "`quorum.devices: 1`", lambda c: c.quorum.devices == 1, {"quorum.devices": 0.6}
 )

@@ -41,6 +41,7 @@ from hierfl.numerics.wireless import RadioChannel
 from hierfl.planning.ballot_hooks import load_attack, load_channel
 from hierfl.planning.ballot_sums import count_masked_ballot_bytes
 from hierfl.planning.hooks import load_hook
+from hierfl.planning.late_ballot_notes import describe_needless_late_ballots
 from hierfl.planning.mobility import MAX_PLACEMENT_BYTES_PER_DEVICE, load_move_plan
 from hierfl.planning.privacy import resolve_privacy_noise
 from hierfl.planning.simulation_notes import describe_simulation_gaps
@@ -368,6 +369,7 @@ def collect_config_notes(config: Config, steepness: float) -> list[str]:
     if config.speeds and not config.is_simulated and config.algorithm.selection is None:
         lines.append("speeds: ignored, as processes run in real time; runtime: memory simulates it")
     lines += describe_simulation_gaps(config)
+    lines.append(describe_needless_late_ballots(config))
     if unmatched := config.unmatched_batch_patterns:
         lines.append(
             f"algorithm.batch_size: no device matches {join_names(unmatched)}; a device that joins "

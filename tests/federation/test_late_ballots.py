@@ -16,6 +16,7 @@ from hierfl.algorithms.ef_lion import EFLion, EFLionRound
 from hierfl.config import load_config
 from hierfl.deploy.replay.main import replay_run
 from hierfl.errors import ConfigError
+from hierfl.planning.plan import collect_config_notes, resolve_config
 from hierfl.runs.step_record import read_step_record
 from tests.expected_warnings import allow_warnings
 from tests.federation.memory_runs import model, run
@@ -193,3 +194,18 @@ def test_a_conflict_names_both_keys(setting, named):
     with pytest.raises(ConfigError, match=r"quorum\.late") as refusal:
         load_config(None, [*LATE, setting])
     assert named in str(refusal.value)
+
+
+@pytest.mark.parametrize(
+    ("setting", "remedy"),
+    [
+        ("quorum.devices=0.9", "lower quorum.devices"),
+        ("edges=[{name: e, devices: [c, d]}]", "lower quorum.devices"),
+        ("edges.0.min_devices=4", "min_devices"),
+        ("algorithm.edge_steps=1", "raise algorithm.edge_steps"),
+        ("edges=[{name: e, devices: [a, b, d]}, {name: f, devices: [c]}]", ""),
+    ],
+)
+def test_a_note_says_if_the_key_has_no_effect(setting, remedy):
+    notes = collect_config_notes(resolve_config(load_config(None, [*LATE, setting])), 0)
+    assert [remedy in note for note in notes if "quorum.late" in note] == ([True] if remedy else [])
