@@ -41,6 +41,11 @@ class FederationIdentity(BaseModel, frozen=True):
     authority: str = ""
     origin: str = ""
 
+    @property
+    def has_chosen_name(self) -> bool:
+        """Whether the topology has a `name`; all that have none are called alike."""
+        return bool(self.name != _DEFAULT_NAME)
+
     def list_differences(self, other: FederationIdentity) -> list[str]:
         """Return the names of the traits that differ.
 
@@ -52,7 +57,7 @@ class FederationIdentity(BaseModel, frozen=True):
         has_other_origin = len({self.origin, other.origin} - {""}) > 1
         if self.name == other.name and self.authority == other.authority != "":
             has_other_origin = False
-        elif self.name == other.name == _DEFAULT_NAME:
+        elif self.name == other.name and not self.has_chosen_name:
             has_other_origin |= not (self.origin and other.origin)
         elif self.name == other.name:
             has_other_origin &= has_other_authority
@@ -70,7 +75,7 @@ class FederationIdentity(BaseModel, frozen=True):
 
     def has_same_chosen_name_and_nodes(self, other: FederationIdentity) -> bool:
         """Return whether both are alike as after the loss of a laptop, with its CA and folder."""
-        return self.name == other.name != _DEFAULT_NAME and self.nodes == other.nodes
+        return self.name == other.name and self.has_chosen_name and self.nodes == other.nodes
 
 
 def identify_federation(config: Config) -> FederationIdentity:

@@ -17,7 +17,7 @@ from hierfl.deploy.ssh.desired_state import locate_data_root
 from hierfl.deploy.ssh.inventory import HostPaths, InventoryHost
 from hierfl.deploy.ssh.machine_contents import MachineContents
 from hierfl.deploy.ssh.machine_owner import MachineOwner, read_machine_owner
-from hierfl.deploy.ssh.machine_record import build_record_script
+from hierfl.deploy.ssh.machine_record import FederationResults, build_record_script
 from hierfl.deploy.ssh.scripts import build_script_call, group_lines
 from hierfl.deploy.ssh.side_by_side import MAX_QUERIED_HOSTS
 from hierfl.deploy.ssh.ssh import RemoteShell
@@ -79,12 +79,14 @@ def _remove_from_host(
             stop = build_script_call("stop_units.sh", host.paths.config, units.SYSTEMD_UNIT_FOLDER)
             output = remote.run_as_root(stop)
         contents = read_contents()  # only now, since running nodes go on writing
+    # Without record, units and name, nothing tells this federation's results from a twin's.
+    is_known = bool(owner.record or owner.installed) or identity.has_chosen_name
+    if not is_known:
+        contents.own = FederationResults(identity=identity)
     data = _locate_data(deployment.config, host)
-    script = [
-        # What is known of a machine without a record must outlast an interruption.
-        build_record_script(contents.build_record(is_installed=False)),
-        build_script_call("remove_deployment.sh", data, host.python or ""),
-    ]
+    script = [build_script_call("remove_deployment.sh", data, host.python or "")]
+    if is_known:  # what is inferred of a machine without a record must outlast an interruption
+        script.insert(0, build_record_script(contents.build_record(is_installed=False)))
     if purge:
         script += _iter_purging_commands(contents, host.paths)
     if is_installed:
@@ -93,7 +95,8 @@ def _remove_from_host(
     contents.forget_deleted_paths(remote, host.paths)
     if is_installed:
         contents.record.environments = []
-    remote.run_as_root(build_record_script(contents.build_record(is_installed=False)))
+    if is_known:
+        remote.run_as_root(build_record_script(contents.build_record(is_installed=False)))
     for line in (*_describe_removal(group_lines(output)), *_describe_rest(contents, host.paths)):
         report(line)
 

@@ -172,6 +172,18 @@ def test_without_a_record_the_runs_of_other_nodes_are_not_taken(students) -> Non
     assert all(file.exists() for file in files) and not Path("out/2").exists()
 
 
+def test_without_record_units_and_name_nothing_is_purged(students) -> None:
+    student = students[0]
+    files = student.train()
+    stored = student.tree | {"name": "demo", "folder": student.paths.config}
+    write_file(files[0], yaml.safe_dump(stored))
+    student.deploy("remove")
+    Path(get_record_path()).unlink()
+    done = student.deploy("remove", "--purge", "--yes")
+    assert str(files[0].parent) in done.out and all(file.exists() for file in files)
+    assert student.deploy("fetch", "--out", "out").code == 0 and Path("out/1").exists()
+
+
 def test_a_name_from_the_manual_is_no_licence_to_purge(students) -> None:
     first, second = students
     first.tree["name"] = "shelf"
