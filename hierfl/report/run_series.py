@@ -24,6 +24,8 @@ MAX_FULLY_LISTED_RUNS = 40
 LATEST_RUNS = 7
 """The number of last runs that keep their own lines in a long list."""
 
+MAX_APP_SCORES = 2
+
 LIST_HEADERS = ("run", "began", "score", "settings and code")
 
 
@@ -42,7 +44,16 @@ class SeriesRun:
     @property
     def score_metric(self) -> str:
         """The metric of the run's main chart; an app may report only metrics of its own."""
-        return next(iter(list_metric_columns([self.result])), self.result.main_metric)
+        return self._list_score_metrics()[0]
+
+    def _list_score_metrics(self) -> list[str]:
+        """Return the main metric, or else the first metrics of an app's own evaluation."""
+        columns = list_metric_columns([self.result]) or [self.result.main_metric]
+        if self.result.config.app is None or columns[0] != "train_loss":
+            return columns[:1]
+        return [name for name in columns if not name.startswith("train_")][
+            :MAX_APP_SCORES
+        ] or columns[:1]
 
     def label_result(self) -> RunResult:
         """Return the run with a label for charts and tables, such as "2: algorithm.lr=0.01"."""
@@ -72,6 +83,9 @@ class SeriesRun:
         text = "no score"
         if score is not None:
             text = f"{format_column_label(metric)} {format_metric(metric, score)}"
+            for other in self._list_score_metrics()[1:]:
+                if (value := self.read_score(other)) is not None:
+                    text += f", {other} {format_metric(other, value)}"
             if run.summary is None:
                 text += run.describe_coverage_gap(metric)
             else:

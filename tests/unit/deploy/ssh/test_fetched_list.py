@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 from pathlib import Path
 
+import yaml
+
+from hierfl.report.run_series import format_series
 from tests.unit.deploy.ssh.shelf import describe_model, write_file
 from tests.unit.run_folders import write_run
 
@@ -31,3 +35,17 @@ def test_each_run_has_its_time_score_and_change_also_if_nothing_is_new(shelf, hi
     assert [row[2].split()[1] for row in rows] == ["70.00%", "80.00%", "90.00%"]
     assert [row[3] for row in rows[1:]] == ["algorithm.lr=0.01", "net.py changed"]
     assert read_rows(hierfl(*FETCH).out) == rows
+
+
+def test_an_apps_runs_are_listed_with_its_evaluation(tmp_path) -> None:
+    run = write_run(tmp_path / "1", [0.5])
+    config = yaml.safe_load((run / "config.yaml").read_text())
+    write_file(
+        run / "config.yaml", yaml.safe_dump({"edges": config["edges"], "app": {"path": "app"}})
+    )
+    row = json.loads((run / "metrics.jsonl").read_text())
+    del row["accuracy"], row["loss"]
+    row |= {"train_loss": 0.4, "eval_loss": 0.25, "eval_acc": 0.9}
+    write_file(run / "metrics.jsonl", f"{json.dumps(row)}\n")
+    (listed,) = read_rows("\n".join(format_series(tmp_path)))
+    assert listed[2] == "eval_loss 0.2500, eval_acc 0.9000"
