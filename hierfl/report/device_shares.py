@@ -24,7 +24,7 @@ def render_shares_section(runs: Sequence[RunResult]) -> str:
             data = _format_share(share.data_share)
             counted = _format_share(share.counted_share)
             rows.append([prefix + name, data, counted, f"{share.ballots:,}"])
-    headers = ["device", "share of the data", "share of its ballots that counted", "ballots"]
+    headers = ["device", "share of the data", "steps with its ballot", "ballots"]
     more = f"<p>{left_out:,} more devices are in {RunFiles.SUMMARY}.</p>" if left_out else ""
     return render_filled_columns(headers, rows) + more
 

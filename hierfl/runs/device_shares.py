@@ -122,14 +122,32 @@ def describe_unheard_data(
     counted = max(shares[name].counted_share or 0.0 for name in names)
     data = sum(shares[name].data_share or 0.0 for name in names)
     size = f", with {min(data, 1):.0%} of the data," if data else ""
-    ballots = f"only {counted:.0%} of its" if len(names) == 1 else f"at most {counted:.0%} of their"
-    if not counted:
-        ballots = "none of its" if len(names) == 1 else "none of their"
+    steps = f"in {'only' if len(names) == 1 else 'at most'} {counted:.0%} of the steps"
+    ballots = f"{'its' if len(names) == 1 else 'their'} ballots counted"
+    ballots = f"{ballots} {steps}" if counted else f"none of {ballots}"
     remedy = describe_waiting_remedy(config)
     if any(missed.get(name) for name in names):  # the cloud cannot tell why a device was absent
         remedy += " If a node was off, train again while it is on."
-    problem = f"{join_names(names)}{size} had little say in the model: {ballots} ballots counted."
+    problem = f"{join_names(names)}{size} had little say in the model: {ballots}."
     return f"{problem} {remedy}"
+
+
+def describe_seldom_heard_devices(shares: Mapping[str, DeviceShare]) -> str:
+    """Return a note on devices with little say whose data are too few for the warning; or "".
+
+    Even a small share of the data can be the only one that has some class.
+    """
+    counted = {name: share.counted_share or 0.0 for name, share in shares.items() if share.ballots}
+    most = max(counted.values(), default=0.0)
+    names = [name for name in counted if counted[name] < MAX_LITTLE_SAY * most]
+    if not names or find_unheard_devices(shares):
+        return ""
+    at_most = "at most " if len(names) > 1 else ""
+    steps = f"{at_most}{max(counted[name] for name in names):.0%} of the steps"
+    return (
+        f"{join_names(names)} voted in {steps}. What only such a device's data have, such as a "
+        "class, is learnt more slowly: train more rounds, or compare with a run without a quorum."
+    )
 
 
 def describe_waiting_remedy(config: Config, is_evaluation: bool = False) -> str:

@@ -44,7 +44,7 @@ def _format_late_advice(advice: Mapping[str, Any]) -> Iterator[str]:
     slowest = advice["awaited"][0] if len(advice["awaited"]) == 1 else "The slowest device"
     yield (
         f"{slowest} then votes in about {advice['counted_share']:.0%} of the steps, which can cost "
-        "some accuracy. The result warns if much data has little say."
+        "accuracy, most if only it has some classes."
     )
 
 

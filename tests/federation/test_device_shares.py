@@ -46,6 +46,15 @@ def list_share_warnings(result):
     return [line for line in result.warnings if "little say" in line]
 
 
+@pytest.mark.parametrize(("speed", "is_named"), [("350ms", True), ("100ms", False)])
+def test_a_seldom_heard_device_with_few_data_gets_a_note(tmp_path, speed, is_named):
+    sets = ("quorum.late=count", "algorithm.edge_steps=12", f"speeds={{'*': 100ms, b: {speed}}}")
+    result = run(tmp_path, *OWN_DATA, *ONE_EDGE, *sets)
+    lines = format_summary_lines(rebuild_summary(result.summary, tmp_path), tmp_path)
+    note = f"note: b voted in {result.device_shares['b'].counted_share:.0%} of the steps."
+    assert (note in "".join(lines)) == is_named and not list_share_warnings(result)
+
+
 def test_the_ballots_are_those_of_the_edges_record(tmp_path):
     result = run(tmp_path, *OWN_DATA, *ONE_EDGE, "speeds={'*': 100ms, d: 350ms}")
     (file,) = tmp_path.rglob("e.steps.jsonl")

@@ -134,8 +134,8 @@ def test_late_ballots_are_advised_if_they_save_more():
         "The other devices waited for pi-3, whose gradients took 3.2 times as long.",
         "To save about 56% of the time, add these keys to the topology:",
         "  quorum: {devices: 0.6, late: count}",
-        "pi-3 then votes in about 40% of the steps, which can cost some accuracy. "
-        "The result warns if much data has little say.",
+        "pi-3 then votes in about 40% of the steps, which can cost "
+        "accuracy, most if only it has some classes.",
     ]
 
 
