@@ -112,7 +112,7 @@ def test_as_services(tmp_path, monkeypatch):
         assert hub.show("hierfl-device@hill", "DevicePolicy") == "auto"
         lab.run_in_shell(applied.stdout.splitlines()[-1], tmp_path)
         (run,) = (hub.root / "var/lib/hierfl/runs").iterdir()
-        check_results(tmp_path / "cloud/final_model.pt", run, tmp_path / "data")
+        check_results(tmp_path / "results/1/app-files/final_model.pt", run, tmp_path / "data")
         assert federation.apply()["hub"][-1] == "nothing to change"
 
 

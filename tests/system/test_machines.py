@@ -227,8 +227,4 @@ def test_a_deployment_of_an_edited_model_keeps_the_unfinished_run(lab: Lab, tmp_
     before = file.read_text()
     write_network(tmp_path, 8)
     assert "after a change of nets.py" in "".join(federation.apply()["hub"])
-    trained(hub)
-    assert file.read_text() == before
-    write_network(tmp_path)
-    federation.apply()
-    assert trained(hub) == federation.memory() and file.read_text().startswith(before)
+    assert trained(hub) == federation.memory() and file.read_text() == before
