@@ -241,7 +241,8 @@ def check_alarms(trained: Trained) -> None:
     threshold = np.quantile(scores, 1 - FALSE_ALARMS, method="weibull")
     for row in (row for row in rows if row["mse"]):
         assert float(row["threshold"]) == pytest.approx(threshold, rel=1e-3)
-        assert int(row["alarm"]) == (float(row["mse"]) > float(row["threshold"]))
+        if row["mse"] != row["threshold"]:  # the six printed digits cannot order a near tie
+            assert int(row["alarm"]) == (float(row["mse"]) > float(row["threshold"]))
     for is_noise, lowest, highest in ((False, 0, 3 * FALSE_ALARMS), (True, 0.95, 1)):
         new = replace(trained, problem=Problem(problem.case, problem.notation, is_noise))
         rows = list_predicted_rows(new, model, NEW)
