@@ -184,7 +184,7 @@ def test_own_methods_see_no_new_sums_and_the_model_runs_once():
     module = Echo()
     calls = []
     module.register_forward_pre_hook(lambda *_: calls.append(None))
-    sent = evaluate_device(task, *draw_classified(3, (60,)), module=module).to_bytes()
+    sent = evaluate_device(task, *draw_classified(3, (30,)), module=module).to_bytes()  # a batch
     assert len(calls) == 1 and not module._forward_hooks
     # This is how a node of an earlier release reads the message.
     assert load(sent).keys() == {"\0worst", "examples", "loss", "accuracy"}

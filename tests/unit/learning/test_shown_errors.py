@@ -112,8 +112,10 @@ def test_a_failure_on_a_last_batch_of_one_sample_is_explained():
     trainer.model.module.register_forward_hook(lambda _, inputs, outputs: outputs.squeeze())
     task = hierfl.Classification()
     vars(task).update(vars(trainer.task))
+    assert evaluate_model(task, trainer.model, trainer.samples, batch_size=31)  # it is raised
+    trainer.samples.batch_size = 31  # as of a user's loader
     with pytest.raises(ConfigError, match="last batch of an evaluation has one sample"):
-        evaluate_model(task, trainer.model, trainer.samples, batch_size=31)
+        evaluate_model(task, trainer.model, trainer.samples)
 
 
 def test_a_failed_trial_is_logged(caplog):

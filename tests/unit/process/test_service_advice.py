@@ -32,4 +32,4 @@ def test_a_deployed_cloud_advises_no_option_of_its_own_command(monkeypatch, tmp_
     (tmp_path / "model.safetensors").write_text("weights")
     with pytest.raises(ConfigError) as caught:
         check_resumable(config, tmp_path, ["cloud"], accept_loss=False)
-    assert "--accept-loss" not in caught.value.hint and "deploy fetch" in caught.value.hint
+    assert "--accept-loss" not in caught.value.hint and "--fresh" in caught.value.hint
