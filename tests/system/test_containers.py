@@ -40,6 +40,7 @@ from tests.system.containers import (
 from tests.system.edited_project import MISMATCH, write_network
 from tests.system.flower_apps import write_app
 from tests.system.harness import hierfl, summary
+from tests.system.slow_device import ALWAYS_SLEEPING_TASK, TOPOLOGY
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(3600)]
 
@@ -441,6 +442,20 @@ def test_a_container_reads_no_secret_of_a_project_that_is_its_data(project, tmp_
         project.wait_for_exit("cloud", "east", "a", "b")
         direct = run_directly(project.folder / "topology.yaml", tmp_path / "direct")
         assert f"model {direct}" in project.read_log("cloud")
+
+
+@with_engines(DOCKER)
+def test_a_slow_containers_late_ballots_count(project):
+    tree = yaml.safe_load(TINY_TOPOLOGY) | yaml.safe_load(TOPOLOGY)
+    tree["algorithm"]["edge_steps"] = 10
+    del tree["restart"]
+    (project.folder / "topology.yaml").write_text(yaml.safe_dump(tree))
+    (project.folder / "sleeping.py").write_text(ALWAYS_SLEEPING_TASK)
+    project.type(COMPOSE_IN_IMAGE)
+    with project.remove_afterwards():
+        project.type("docker compose up -d")
+        project.wait_for_log("cloud", "nodes that connect later are told so")
+        assert re.search(r"slow.* in (only )?[1-5]\d% of the steps", project.read_log("cloud"))
 
 
 @with_engines(DOCKER)

@@ -9,32 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.system.harness import LIMIT_S, TINY, hierfl, line_with, nodes, started, summary
+from tests.system.slow_device import SLEEPING_TASK, TOPOLOGY
 
 pytestmark = [pytest.mark.system, pytest.mark.medium]
-
-TOPOLOGY = """
-task: "sleeping:SleepingTask"
-restart: always
-algorithm: {name: ef-lion, rounds: 12}
-quorum: {devices: 0.6, late: count}
-edges: [{name: east, devices: [fast-1, fast-2, slow]}]
-"""
-
-SLEEPING_TASK = """
-import os
-import time
-from hierfl import Classification
-
-class SleepingTask(Classification):
-    def load(self, node):
-        self.seconds = 0.3 if node.name == "slow" else 0.05
-        return super().load(node)
-
-    def loss(self, model, batch):
-        if model.training and "HIERFL_TEST_SLEEPS" in os.environ:
-            time.sleep(self.seconds)
-        return super().loss(model, batch)
-"""
 
 
 def kill_node(out: Path, name: str) -> None:

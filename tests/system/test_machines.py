@@ -9,11 +9,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.system.edited_project import write_network
 from tests.system.lab_federation import Federation, by_host
 from tests.system.lab_package import build_wheel, pin_installed_torch
 from tests.system.machines import PYTHON, Lab, Machine, why_not
+from tests.system.slow_device import ALWAYS_SLEEPING_TASK, TOPOLOGY
 
 pytestmark = [
     pytest.mark.system,
@@ -121,6 +123,24 @@ def test_a_flower_app_on_three_machines(lab: Lab, tmp_path: Path, vote: bool | N
     fetched = federation.deploy("fetch", "--out", str(tmp_path / "results"))
     assert (tmp_path / "results/1/app-model.safetensors").exists(), fetched
     assert federation.deploy("remove").returncode == 0 and not (hub.root / "etc/hierfl").exists()
+
+
+@pytest.mark.timeout(400)
+def test_a_slow_machines_late_ballots_count(lab: Lab, tmp_path: Path) -> None:
+    placed = {"hub": ["cloud", "fast-1"], "kitchen": ["east", "fast-2"], "attic": ["slow"]}
+    federation = Federation(lab, tmp_path, placed, python=PYTHON)
+    late = yaml.safe_load(TOPOLOGY)
+    federation.tree |= {key: late[key] for key in ("task", "quorum")}
+    federation.tree["algorithm"] = {"name": "ef-lion", "rounds": 4, "edge_steps": 10}
+    federation.tree["edges"][0]["devices"] = late["edges"][0]["devices"]
+    federation.write()
+    (tmp_path / "sleeping.py").write_text(ALWAYS_SLEEPING_TASK)
+    lab.hierfl("certs", "topology.yaml", "--out", "certs", cwd=tmp_path).check_returncode()
+    done = federation.deploy("train", "--apply")
+    assert done.returncode == 0, done.stderr
+    federation.deploy("fetch", "--out", str(tmp_path / "results")).check_returncode()
+    shares = json.loads((tmp_path / "results/1/summary.json").read_text())["device_shares"]
+    assert 0 < shares["slow"]["ballots"] < shares["fast-2"]["ballots"]
 
 
 @pytest.fixture
