@@ -420,6 +420,7 @@ class TrainingDevice(RoundFollower):
                 return Redone()
             last_step = redo.answered_steps[-1]
             decisions = decisions[: last_step - 1]
+        has_lost_state = self._recovery.has_lost_state(self.round_state, last_step)
         self.vote(
             pb.StepRequest(
                 round=round_,
@@ -432,6 +433,8 @@ class TrainingDevice(RoundFollower):
                 most_examples=redo.most_examples,
             )
         )
+        if has_lost_state and not self._counts_late_ballots:
+            self._recovery.note_redone_round()
         return Redone()
 
     def export_state(self) -> Checkpoint:

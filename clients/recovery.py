@@ -69,6 +69,14 @@ class DeviceRecovery:
         """Return whether the device must vote again before it applies the next decision."""
         return not self._is_in_step and progress.voted == progress.applied
 
+    def has_lost_state(self, progress: DeviceRoundState, step: int) -> bool:
+        """Return whether a restart has cost the device ballots before a step that it repeats."""
+        return not self._is_in_step and progress.voted != step - 1
+
+    def note_redone_round(self) -> None:
+        """Note that a finished round was repeated; ballots of the next one may be lost, too."""
+        self._is_in_step = False
+
     def must_repeat_round(self, progress: DeviceRoundState) -> bool:
         """Return whether the device must repeat its round before it can begin the next one."""
         if self._has_reconnected and progress.answered_steps:
