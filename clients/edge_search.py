@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
-from queue import Empty, SimpleQueue
+from queue import Empty
 from typing import Generic, TypeVar
 
 from hierfl.errors import HierflError, PeerRefused, RunAlreadyFinished
@@ -15,6 +15,7 @@ from hierfl.link.child_driver import classify_error
 from hierfl.link.connector import CallCanceller
 from hierfl.link.options import ChildOptions
 from hierfl.membership.child import ChildMembership, LinkCommand, LinkEvent, LinkNews
+from hierfl.process.timed_queue import TimedQueue
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +45,7 @@ class EdgeSearch(Generic[T]):
         self._after_s = after
         self._machine = ChildMembership([*options_by_edge], time.monotonic(), after)
         self._open_calls: dict[str, CallCanceller] = {}
-        self._outcomes: SimpleQueue[tuple[str, CallCanceller, list[T] | Exception]] = SimpleQueue()
+        self._outcomes: TimedQueue[tuple[str, CallCanceller, list[T] | Exception]] = TimedQueue()
         self._errors: dict[str, HierflError] = {}
 
     def run(self) -> T:
@@ -58,7 +59,7 @@ class EdgeSearch(Generic[T]):
             while True:
                 seconds = min(self._machine.next_deadline - time.monotonic(), self._after_s)
                 try:
-                    edge, canceller, outcome = self._outcomes.get(timeout=max(seconds, 0.0))
+                    edge, canceller, outcome = self._outcomes.get(timeout=seconds)
                 except Empty:
                     self._probe_edges()
                     continue

@@ -13,8 +13,10 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import closing
 from functools import cache
-from queue import Empty, SimpleQueue
+from queue import Empty
 from typing import Any, TypeVar, TypeVarTuple
+
+from hierfl.process.timed_queue import TimedQueue
 
 log = logging.getLogger(__name__)
 
@@ -182,7 +184,7 @@ class CallInbox:
 
     def __init__(self) -> None:
         self.served_nodes: set[str] = set()
-        self._calls: SimpleQueue[QueuedCall] = SimpleQueue()
+        self._calls: TimedQueue[QueuedCall] = TimedQueue()
         self._timer_at = math.inf
         self._timer: Callable[[], None] = lambda: None
 
@@ -222,8 +224,7 @@ class CallInbox:
 
     def _wait_for_call(self, deadline: float) -> QueuedCall:
         """Wait for a call until a time; raise Empty if there is none by then."""
-        remaining = deadline - self.now()
-        return self._calls.get(remaining > 0, None if remaining == math.inf else remaining)
+        return self._calls.get(deadline - self.now())
 
 
 async def _cancel_all_tasks() -> None:
