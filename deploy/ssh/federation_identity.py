@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from pydantic import BaseModel
+from pydantic import BaseModel, ConfigDict
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.digest import HASH_HEX_DIGITS
@@ -26,7 +26,7 @@ from hierfl.tls.identity import CA_FILE_STEM
 _DEFAULT_NAME = Config.model_fields["name"].default
 
 
-class FederationIdentity(BaseModel, frozen=True):
+class FederationIdentity(BaseModel):
     """The traits of a federation; a hash is "" if its trait is not known.
 
     Attributes:
@@ -35,6 +35,8 @@ class FederationIdentity(BaseModel, frozen=True):
         authority: a hash of the CA's certificate.
         origin: a hash of the computer, the user and the folder from which it was installed.
     """
+
+    model_config = ConfigDict(frozen=True)
 
     name: str
     nodes: str
