@@ -25,6 +25,9 @@ from hierfl.tls.identity import CA_FILE_STEM
 
 _DEFAULT_NAME = Config.model_fields["name"].default
 
+NO_AUTHORITY = "none"
+"""The `authority` of a federation without TLS, which differs from every CA."""
+
 
 class FederationIdentity(BaseModel):
     """The traits of a federation; a hash is "" if its trait is not known.
@@ -32,7 +35,7 @@ class FederationIdentity(BaseModel):
     Attributes:
         name: the topology's `name`.
         nodes: a hash of the names and addresses of all nodes.
-        authority: a hash of the CA's certificate.
+        authority: a hash of the CA's certificate, or `NO_AUTHORITY`.
         origin: a hash of the computer, the user and the folder from which it was installed.
     """
 
@@ -51,18 +54,17 @@ class FederationIdentity(BaseModel):
     def list_differences(self, other: FederationIdentity) -> list[str]:
         """Return the names of the traits that differ.
 
-        The origin tells apart two federations that may well have the same name: those whose
-        topologies have no `name`, and those with different CAs. A release without a record has left
-        the origin unknown, which counts as a difference only for the first kind.
+        The origin does not count if a chosen name or a CA shows that both are one federation. A
+        release without a record has left the origin unknown, which counts as a difference only for
+        topologies without `name`.
         """
         has_other_authority = len({self.authority, other.authority} - {""}) > 1
         has_other_origin = len({self.origin, other.origin} - {""}) > 1
-        if self.name == other.name and self.authority == other.authority != "":
+        is_distinctive = self.has_chosen_name or self.authority != NO_AUTHORITY
+        if self.name == other.name and self.authority == other.authority != "" and is_distinctive:
             has_other_origin = False
         elif self.name == other.name and not self.has_chosen_name:
             has_other_origin |= not (self.origin and other.origin)
-        elif self.name == other.name:
-            has_other_origin &= has_other_authority
         differs = {
             "name": self.name != other.name,
             "CA": has_other_authority,
@@ -82,10 +84,13 @@ class FederationIdentity(BaseModel):
 
 def identify_federation(config: Config) -> FederationIdentity:
     """Return the identity of a topology on this machine, which need not have the certificates."""
-    certificate = b""
+    authority = NO_AUTHORITY
     if config.security.certs is not None:
-        with suppress(OSError):
-            certificate = (config.security.certs / f"{CA_FILE_STEM}.crt").read_bytes()
+        certificate_file = config.security.certs / f"{CA_FILE_STEM}.crt"
+        try:
+            authority = _hash_certificate(certificate_file.read_bytes())
+        except OSError:
+            authority = ""
     user = ""
     with suppress(OSError, KeyError, ImportError):  # a container's user may have no name
         user = getpass.getuser()
@@ -93,7 +98,7 @@ def identify_federation(config: Config) -> FederationIdentity:
     return FederationIdentity(
         name=config.name,
         nodes=_hash_nodes(config.model_dump(mode="json", include={"cloud", "edges"})),
-        authority=hash_certificate(certificate),
+        authority=authority,
         origin=_hash_plain_data([socket.gethostname(), user, str(folder)]),
     )
 
@@ -125,8 +130,16 @@ def list_stored_nodes(tree: Mapping[str, Any]) -> list[str]:
     return [*map(str, names)]
 
 
-def hash_certificate(certificate: bytes) -> str:
-    """Return the value of `FederationIdentity.authority`; Git may have changed the line ends."""
+@lru_cache(maxsize=16)
+def identify_stored_authority(topology: str, certificate: bytes) -> str:
+    """Return `FederationIdentity.authority`, given a host's topology and CA's certificate."""
+    security = parse_stored_topology(topology).get("security")
+    has_tls = isinstance(security, dict) and security.get("certs") is not None
+    return _hash_certificate(certificate) if has_tls else NO_AUTHORITY
+
+
+def _hash_certificate(certificate: bytes) -> str:
+    # The line ends do not count, since Git may have changed them.
     return _hash_plain_data(certificate.decode(errors="replace").split()) if certificate else ""
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.deploy.ssh.federation_identity import (
     FederationIdentity,
-    hash_certificate,
+    identify_stored_authority,
     identify_topology,
 )
 from hierfl.deploy.ssh.inventory import InventoryHost
@@ -152,7 +152,8 @@ def _identify_installed_files(
     found = identify_topology(topology)
     if found is None:
         return recorded
-    found = found.model_copy(update={"authority": hash_certificate(certificate)})
+    authority = identify_stored_authority(topology, certificate)
+    found = found.model_copy(update={"authority": authority})
     with_origin = found.model_copy(update={"origin": recorded.origin if recorded else ""})
     return with_origin if recorded and recorded.is_same(with_origin) else found
 

@@ -13,7 +13,7 @@ import yaml
 
 from hierfl.cli.run_context import load_resolved_config
 from hierfl.config.digest import hash_run_values
-from hierfl.deploy.ssh.federation_identity import FederationIdentity
+from hierfl.deploy.ssh.federation_identity import NO_AUTHORITY, FederationIdentity
 from hierfl.deploy.ssh.machine_record import get_record_path
 from tests.unit.deploy.ssh.shelf import write_file
 
@@ -195,6 +195,26 @@ def test_a_name_from_the_manual_is_no_licence_to_purge(students) -> None:
     assert "adopting the nodes and results of shelf" in second.deploy("--apply").out
 
 
+@pytest.mark.parametrize("has_tls", [True, False])
+def test_a_twin_that_differs_in_having_tls_purges_nothing(students, has_tls) -> None:
+    first, second = students
+    second.tree["edges"], second.host = first.tree["edges"], first.host
+    second.make_keys()
+    (second if has_tls else first).tree["security"] = {"insecure": True}
+    files = first.train()
+    assert "its CA and project folder" in second.deploy("remove", "--purge", "--yes").err
+    assert all(file.exists() for file in files)
+
+
+def test_the_same_name_without_certificates_purges_no_other_nodes(students) -> None:
+    first, second = students
+    first.tree["name"] = second.tree["name"] = "shelf"
+    files = first.train()
+    shutil.rmtree(second.folder / "certs")
+    assert "another federation" in second.deploy("remove", "--purge", "--yes").err
+    assert all(file.exists() for file in files)
+
+
 def test_a_removed_federation_that_is_not_in_the_way_is_not_adopted(students) -> None:
     first, second = students
     files = first.train()
@@ -306,7 +326,10 @@ def test_a_federation_stays_itself_through_one_change_after_another(students, tm
         ("demo", {"authority": "b", "origin": "b"}, False),
         ("demo", {"authority": "", "nodes": "b", "origin": "b"}, False),
         ("site", {"authority": "b", "origin": "b"}, False),
-        ("site", {"authority": "", "nodes": "b", "origin": "b"}, True),
+        ("site", {"authority": "", "origin": "b"}, True),
+        ("site", {"authority": "", "nodes": "b", "origin": "b"}, False),
+        ("demo", {"authority": NO_AUTHORITY}, True),
+        ("demo", {"authority": NO_AUTHORITY, "origin": "b"}, False),
         ("site", {"authority": "b", "nodes": "b"}, False),
         ("site", {"name": "other"}, True),
         ("site", {"name": "other", "origin": "b"}, False),
