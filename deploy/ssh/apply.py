@@ -7,10 +7,11 @@ the start, so running an interrupted deployment again completes it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from hierfl.deploy.ssh.claims import ResultsInTheWay, claim_paths
 from hierfl.deploy.ssh.desired_state import DesiredHostState
+from hierfl.deploy.ssh.federation_identity import FederationIdentity
 from hierfl.deploy.ssh.file_sync import FileChanges
 from hierfl.deploy.ssh.host_facts import HostFacts
 from hierfl.deploy.ssh.installation import install_package
@@ -30,7 +31,10 @@ from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.units import PI_FIRMWARE_GROUP, SystemdUnit
 from hierfl.deploy.ssh.user_change import iter_chown_commands
 from hierfl.errors import RunFailed
+from hierfl.units import join_names
 from hierfl.version import __version__
+
+MAX_NAMED_PATHS = 5
 
 LineReporter = Callable[[str], None]
 
@@ -64,6 +68,7 @@ class HostUpdate:
 
     Attributes:
         begins_run: whether the host's cloud gets a new folder, in which it begins a run by itself.
+        adopted: the federation on the host that this one takes over; None: there is none.
 
     Raises:
         RunFailed: if the host cannot be reached or cannot take this deployment; it is unchanged.
@@ -99,6 +104,7 @@ class HostUpdate:
                 raise
             takes_over = True
             self._claim_paths(takes_over)
+        self.adopted = last if takes_over else None
         if last and (takes_over or has_units) and not last.is_same(desired.identity):
             traits = " and ".join(last.list_differences(desired.identity))
             action = "adopting the nodes and results" if takes_over else "removing the nodes"
@@ -142,6 +148,14 @@ class HostUpdate:
         if self._package and current.package_fingerprint != self._package.compute_fingerprint():
             install_package(remote, host.paths, self._package, self._report)
             self._has_changed = True
+
+    def adopt_results(self, adopted: Iterable[FederationIdentity]) -> None:
+        """For `--adopt`, take the assumed results, and those of what any host has adopted."""
+        if self._desired.units:
+            paths = self._contents.adopt_results([self._desired.identity, *adopted])
+            if paths:
+                self._report(f"adopting {join_names(paths, MAX_NAMED_PATHS)}")
+                self._has_changed = True
 
     def replace_files(self) -> None:
         """Stop the units that are out of date, and write and remove the files that differ."""

@@ -55,6 +55,9 @@ def record_earlier_results(
             record.federations.append(results)
     if installed is None and (left := identify_topology(owner.topology)):  # by `nodes: []`
         record.federations.append(_list_topology_results(left, owner.topology, paths, listing))
+    for results in record.federations:
+        is_installed = installed is not None and installed.is_same(results.identity)
+        results.is_assumed = not (is_installed or results.identity.has_chosen_name)
 
 
 def record_installed_federation(
@@ -71,6 +74,26 @@ def record_installed_federation(
     record.federations.append(results)
     record.files = append_paths(record.files, [paths.topology, *owner.unit_files])
     record.users = sorted({*record.users, *owner.users})
+
+
+def record_unassigned_node_results(
+    record: MachineRecord,
+    identity: FederationIdentity,
+    names: Iterable[str],
+    paths: HostPaths,
+    listing: HostListing,
+) -> None:
+    """Assume that what nodes of these names have written is this federation's, if it is nobody's.
+
+    After `remove` of an earlier release, only their names tell whose files these are.
+    """
+    found = _list_node_results(identity, names, paths, listing)
+    assigned = {path for results in record.federations for path in (*results.nodes, *results.work)}
+    found.nodes = [path for path in found.nodes if path not in assigned]
+    found.work = [path for path in found.work if path not in assigned]
+    found.is_assumed = True
+    if found.nodes or found.work:
+        record.federations.insert(0, found)
 
 
 def record_earlier_files(record: MachineRecord, paths: HostPaths, listing: HostListing) -> None:
@@ -119,10 +142,10 @@ def _list_topology_results(
 ) -> FederationResults:
     """Return the places at which the nodes of a stored topology have written."""
     names = list_stored_nodes(parse_stored_topology(topology))
-    return list_node_results(identity, names, paths, listing)
+    return _list_node_results(identity, names, paths, listing)
 
 
-def list_node_results(
+def _list_node_results(
     identity: FederationIdentity, names: Iterable[str], paths: HostPaths, listing: HostListing
 ) -> FederationResults:
     """Return the places at which nodes of these names have written."""

@@ -183,12 +183,14 @@ class HostFleet:
             updates[remote] = HostUpdate(remote, self._hosts[remote], report, built, adopts)
             updates[remote].install_package()
 
+        def replace_files(remote: RemoteShell, *_: object) -> None:
+            if adopts:  # a removed federation may be in the way on some hosts only
+                adopted = [update.adopted for update in updates.values() if update.adopted]
+                updates[remote].adopt_results(adopted)
+            updates[remote].replace_files()
+
         self._deployment.run_on_hosts(
-            install,
-            later_steps=[
-                lambda remote, *_: updates[remote].replace_files(),
-                lambda remote, *_: updates[remote].start_units(),
-            ],
+            install, later_steps=[replace_files, lambda remote, *_: updates[remote].start_units()]
         )
         self._print_app_folder()
         return any(update.begins_run for update in updates.values())

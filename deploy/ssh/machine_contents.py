@@ -7,10 +7,10 @@ from posixpath import basename, dirname
 
 from hierfl.deploy.ssh.earlier_deployments import (
     find_earlier_user,
-    list_node_results,
     record_earlier_files,
     record_earlier_results,
     record_installed_federation,
+    record_unassigned_node_results,
 )
 from hierfl.deploy.ssh.federation_identity import FederationIdentity
 from hierfl.deploy.ssh.host_listing import HostListing
@@ -67,20 +67,39 @@ class MachineContents:
             record_earlier_files(record, paths, listing)
         if adopts and record.federations:
             last = record.federations[-1].identity
-            for results in record.federations:
-                if results.identity.is_same(last):
-                    results.identity = identity.model_copy(update={"name": results.identity.name})
+            if not last.is_same(identity):
+                record.reassign_results(last, identity)
         self.is_last = all(last.identity.is_same(identity) for last in record.federations[-1:])
         self.listing = listing
         self.record = record
         last_results = record.federations[-1:]
+        was_deployed = bool(find_earlier_user(paths, listing))
+        if owner.record is None and self.is_last and (was_deployed or only_reads):
+            record_unassigned_node_results(record, identity, nodes, paths, listing)
         self.own = record.take_results(identity)
         self.successor = next((last for last in last_results if last in record.federations), None)
         self._others = record.list_other_results(identity)
-        was_deployed = bool(find_earlier_user(paths, listing))
-        if owner.record is None and self.is_last and (was_deployed or only_reads):
-            # After `remove` of an earlier release, only their names tell whose files these are.
-            self.own.add_results(list_node_results(identity, nodes, paths, listing))
+
+    def list_assumed_results(self) -> list[str]:
+        """Return the paths among `own` that may just as well be another federation's."""
+        assumed = {
+            path
+            for results in self.record.federations
+            if results.is_assumed
+            for path in self.listing.list_results(results)
+        }
+        return [path for path in self.listing.list_results(self.own) if path in assumed]
+
+    def adopt_results(self, federations: Iterable[FederationIdentity]) -> list[str]:
+        """Make what these federations have left surely this one's; return the paths that change."""
+        doubted = [*self.map_other_results(), *self.list_assumed_results()]
+        adopted = {
+            path
+            for former in federations
+            for results in self.record.reassign_results(former, self.own.identity)
+            for path in self.listing.list_results(results)
+        }
+        return [path for path in dict.fromkeys(doubted) if path in adopted]
 
     def map_other_results(self) -> dict[str, str]:
         """Return the federation's name for each path that is a result of another federation."""
@@ -138,7 +157,8 @@ class MachineContents:
         kept = [results for results in earlier if self.listing.list_results(results)]
         if is_installed or record.files or record.environments or self.listing.list_results(last):
             kept.append(last)
-        return record.model_copy(update={"federations": kept}, deep=True)
+        # pydantic does not copy the values of an update, and the caller compares with this later.
+        return record.model_copy(update={"federations": kept}).model_copy(deep=True)
 
     def iter_foreign_paths(self, folders: Iterable[str]) -> Iterator[str]:
         """Yield the paths directly in these folders that are no results of any federation."""

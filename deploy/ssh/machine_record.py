@@ -27,12 +27,15 @@ class FederationResults(BaseModel):
             `train` sets aside, belong to their folder.
         nodes: STATE/nodes/NAME for each node, which stands for the files that the node writes.
         work: the working folders of a Flower app's nodes.
+        is_assumed: whether a release without a record has left these results, and nothing tells
+            them from those of another federation with the same nodes. They are never purged.
     """
 
     identity: FederationIdentity
     runs: list[str] = []
     nodes: list[str] = []
     work: list[str] = []
+    is_assumed: bool = False
 
     def add_results(self, other: FederationResults) -> None:
         """Add the paths of other results at the end, also those that these have already."""
@@ -64,13 +67,31 @@ class MachineRecord(BaseModel):
         """Remove a federation's results from the record, and return them.
 
         Runs belong to a name: those of the same federation under another name stay in the record.
+        Assumed results are returned, and stay in the record too.
         """
         own = FederationResults(identity=identity)
-        for results in [*self.federations]:
-            if results.identity.name == identity.name and results.identity.is_same(identity):
-                own.add_results(results)
+        for results in self._find_results(identity):
+            own.add_results(results)
+            if not results.is_assumed:
                 self.federations.remove(results)
         return own
+
+    def reassign_results(
+        self, former: FederationIdentity, owner: FederationIdentity
+    ) -> list[FederationResults]:
+        """Make the results of one federation surely those of another, and return them."""
+        found = self._find_results(former)
+        for results in found:
+            results.identity = owner.model_copy(update={"name": results.identity.name})
+            results.is_assumed = False
+        return found
+
+    def _find_results(self, identity: FederationIdentity) -> list[FederationResults]:
+        return [
+            results
+            for results in self.federations
+            if results.identity.name == identity.name and results.identity.is_same(identity)
+        ]
 
     def list_other_results(self, identity: FederationIdentity) -> list[FederationResults]:
         """Return the results of all other federations."""

@@ -17,7 +17,7 @@ from hierfl.deploy.ssh.desired_state import locate_data_root
 from hierfl.deploy.ssh.inventory import HostPaths, InventoryHost
 from hierfl.deploy.ssh.machine_contents import MachineContents
 from hierfl.deploy.ssh.machine_owner import MachineOwner, read_machine_owner
-from hierfl.deploy.ssh.machine_record import FederationResults, build_record_script
+from hierfl.deploy.ssh.machine_record import build_record_script
 from hierfl.deploy.ssh.scripts import build_script_call, group_lines
 from hierfl.deploy.ssh.side_by_side import MAX_QUERIED_HOSTS
 from hierfl.deploy.ssh.ssh import RemoteShell
@@ -79,13 +79,11 @@ def _remove_from_host(
             stop = build_script_call("stop_units.sh", host.paths.config, units.SYSTEMD_UNIT_FOLDER)
             output = remote.run_as_root(stop)
         contents = read_contents()  # only now, since running nodes go on writing
-    # Without record, units and name, nothing tells this federation's results from a twin's.
-    is_known = bool(owner.record or owner.installed) or identity.has_chosen_name
-    if not is_known:
-        contents.own = FederationResults(identity=identity)
+    # A record for a machine that nobody has installed would give its results to the first caller.
+    keeps_record = bool(owner.record or owner.installed)
     data = _locate_data(deployment.config, host)
     script = [build_script_call("remove_deployment.sh", data, host.python or "")]
-    if is_known:  # what is inferred of a machine without a record must outlast an interruption
+    if keeps_record:  # what is inferred from an earlier release must outlast an interruption
         script.insert(0, build_record_script(contents.build_record(is_installed=False)))
     if purge:
         script += _iter_purging_commands(contents, host.paths)
@@ -95,17 +93,19 @@ def _remove_from_host(
     contents.forget_deleted_paths(remote, host.paths)
     if is_installed:
         contents.record.environments = []
-    if is_known:
+    if keeps_record:
         remote.run_as_root(build_record_script(contents.build_record(is_installed=False)))
     for line in (*_describe_removal(group_lines(output)), *_describe_rest(contents, host.paths)):
         report(line)
 
 
 def _list_purged_paths(contents: MachineContents) -> list[str]:
-    """Return the federation's results, without those that it has under a later name too."""
+    """Return the results that are surely the federation's, and not also under a later name."""
     listing = contents.listing
-    in_use = {*listing.list_results(contents.successor)} if contents.successor else set()
-    return [path for path in listing.list_results(contents.own) if path not in in_use]
+    kept = {*contents.list_assumed_results()}
+    if contents.successor:
+        kept.update(listing.list_results(contents.successor))
+    return [path for path in listing.list_results(contents.own) if path not in kept]
 
 
 def _iter_purging_commands(contents: MachineContents, paths: HostPaths) -> Iterator[str]:
@@ -188,8 +188,13 @@ def _describe_rest(contents: MachineContents, paths: HostPaths) -> Iterator[str]
         yield f"the nodes' models stay in {_join_paths(map(dirname, own.nodes))}"
     if work := [folder for folder in own.work if folder in listing.paths]:
         yield f"the app's files stay in {_join_paths(map(dirname, work))}"
+    if assumed := contents.list_assumed_results():
+        yield (
+            f"a purge leaves {_join_paths(assumed)}, which an earlier release may have made for "
+            "another federation; if that is yours, install with --adopt, and then purge"
+        )
     for results in contents.record.federations:
-        if left := listing.list_results(results):
+        if left := [path for path in listing.list_results(results) if path not in assumed]:
             whose = "this" if results.identity.is_same(own.identity) else "another"
             name = results.identity.name
             yield f"the results of {whose} federation, as {name}, stay: {_join_paths(left)}"

@@ -15,7 +15,7 @@ from hierfl.cli.run_context import load_resolved_config
 from hierfl.config.digest import hash_run_values
 from hierfl.deploy.ssh.federation_identity import NO_AUTHORITY, FederationIdentity
 from hierfl.deploy.ssh.machine_record import get_record_path
-from tests.unit.deploy.ssh.shelf import write_file
+from tests.unit.deploy.ssh.shelf import describe_model, write_file, write_program
 
 pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to users"),
@@ -172,16 +172,53 @@ def test_without_a_record_the_runs_of_other_nodes_are_not_taken(students) -> Non
     assert all(file.exists() for file in files) and not Path("out/2").exists()
 
 
-def test_without_record_units_and_name_nothing_is_purged(students) -> None:
-    student = students[0]
+def leave_as_an_earlier_release(student: Student) -> list[Path]:
+    """Train and remove the federation, and leave no record; return the files of its results."""
     files = student.train()
-    stored = student.tree | {"name": "demo", "folder": student.paths.config}
+    stored = {"name": "demo", "folder": student.paths.config} | student.tree
     write_file(files[0], yaml.safe_dump(stored))
     student.deploy("remove")
     Path(get_record_path()).unlink()
+    return files
+
+
+def test_without_record_units_and_name_nothing_is_purged(students) -> None:
+    student = students[0]
+    files = leave_as_an_earlier_release(student)
     done = student.deploy("remove", "--purge", "--yes")
     assert str(files[0].parent) in done.out and all(file.exists() for file in files)
     assert student.deploy("fetch", "--out", "out").code == 0 and Path("out/1").exists()
+
+
+@pytest.mark.parametrize("installer", [0, 1], ids=["a twin", "a third federation"])
+def test_a_new_record_does_not_make_such_results_the_callers(students, installer) -> None:
+    student = students[0]
+    files = leave_as_an_earlier_release(student)
+    student.make_keys()
+    assert students[installer].deploy("--apply").code == 0
+    student.deploy("remove", "--purge", "--yes")
+    students[installer].deploy("remove")
+    assert "--adopt" in student.deploy("remove", "--purge", "--yes").out
+    assert all(file.exists() for file in files)
+
+    assert f"adopting {files[0].parent}" in student.deploy("--apply", "--adopt").out
+    student.deploy("remove", "--purge", "--yes")
+    assert not any(file.exists() for file in files)
+
+
+@pytest.mark.parametrize("installs", [False, True])
+def test_a_devices_name_is_no_licence_to_purge_its_model(students, installs) -> None:
+    first, second = students
+    config, _, *model = leave_as_an_earlier_release(first)
+    shutil.rmtree(config.parent)  # only a hub has runs
+    second.tree["name"] = "other"
+    second.tree["edges"][0]["devices"] = ["first"]
+    second.host["nodes"][2] = "first"
+    second.make_keys()
+    if installs:
+        assert second.deploy("--apply").code == 0
+    assert str(model[0].parent) in second.deploy("remove", "--purge", "--yes").out
+    assert all(file.exists() for file in model)
 
 
 def test_a_name_from_the_manual_is_no_licence_to_purge(students) -> None:
@@ -222,6 +259,27 @@ def test_a_removed_federation_that_is_not_in_the_way_is_not_adopted(students) ->
     assert "adopting" not in second.deploy("--apply", "--adopt").out
     second.deploy("remove", "--purge", "--yes")
     assert all(file.exists() for file in files)
+
+
+def test_a_removed_federation_is_adopted_on_all_hosts(shelf, hierfl, tmp_path) -> None:
+    """Its model is in the way on a Pi, but its run on the hub is not."""
+    write_program(python := tmp_path / "python", "echo python 0")
+    shelf.hosts = [host | {"python": str(python)} for host in shelf.hosts]
+    shelf.write_hosts()
+    shelf.run_once_only()
+    run = shelf.begin_run(".")
+    model = shelf.store_model("pi-1", "pi-1.model", describe_model("old"))
+    assert hierfl("deploy", "tree.yaml", "remove").code == 0
+    for host in ("hub", "pi-1"):  # as if another laptop had installed it, with a CA
+        file = shelf.folder / host / "units/.hierfl-record.json"
+        record = json.loads(file.read_text())
+        record["federations"][-1]["identity"] |= {"authority": "lost", "origin": "lost"}
+        record["federations"][-1]["identity"]["nodes"] = "others"
+        write_file(file, record)
+    assert "--adopt" in hierfl("deploy", "tree.yaml", "--apply").err
+    assert f"adopting {run}" in hierfl("deploy", "tree.yaml", "--apply", "--adopt").out
+    assert hierfl("deploy", "tree.yaml", "remove", "--purge", "--yes").code == 0
+    assert not run.exists() and not model.exists()
 
 
 def test_train_names_a_file_that_was_deleted(students, monkeypatch) -> None:
