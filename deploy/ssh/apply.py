@@ -172,15 +172,18 @@ class HostUpdate:
             for unit in outdated
         ]
         first_commands += chown_commands
+        # The last run may have been an app's, although the next one is not.
+        has_app_files = bool(desired.app_folders or self._contents.own.work)
         if has_runs_to_move(desired, current, self._contents):
             first_commands.append(build_moving_script(desired, current.runs_folder))
-        elif desired.app_folders and self._last_run not in ("", desired.run_folder):
+        elif has_app_files and self._last_run not in ("", desired.run_folder):
             first_commands.append(build_keeping_script(desired.host, self._last_run))
         self._has_changed |= changes.carry_out(self._remote, first_commands, self._report)
         self._contents.forget_paths(changes.removed_paths)
         self._store_record()
-        for line in describe_run_change(desired, current, self._contents, self._last_run):
-            self._report(line)
+        if self._has_changed:
+            for line in describe_run_change(desired, current, self._contents, self._last_run):
+                self._report(line)
 
     def start_units(self) -> None:
         """Start the units whose fingerprint has changed since their start, or that are stopped."""

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
 
 from hierfl.config import CLOUD
 from hierfl.config.digest import compute_config_digest
@@ -42,19 +41,40 @@ def keep_earlier_run_folder(
     runs = contents.listing.list_runs(contents.own)
     if folder not in runs or desired.run_folder in runs:
         return
-    is_in_use = current.runs_folder == folder and not list_changed_code(desired, current)
-    has_same_code = is_in_use  # a run without code.json has the code that is installed
-    script = build_script_call("read_files.sh", f"{folder}/{RunFiles.CODE}")
-    with suppress(ValueError, LookupError, TypeError):
-        stored = dict(json.loads(decode_lines(remote.read_output(script))[0])["files"])
-        if desired.app_name:
-            stored = {f"{desired.app_name}/{path}": stored[path] for path in stored}
-        has_same_start = is_in_use or INITIAL_MODEL_FILE not in desired.run_code.files
-        has_same_code = has_same_start and not desired.run_code.list_changed_files(
-            CodeRecord(stored)
-        )
-    if has_same_code:
+    has_installed_code = not (
+        list_changed_code(desired, current) or list_deleted_code(desired, current)
+    )
+    is_in_use = current.runs_folder == folder and has_installed_code
+    stored = _read_run_code(remote, desired, folder)
+    # Where code.json is silent, only a run that is in use is known to have the installed files.
+    has_unknown_files = not desired.run_code.files.keys() <= stored.keys()
+    differing_files = desired.run_code.list_changed_files(CodeRecord(stored))
+    differing_files += _list_lost_files(stored, desired, contents)
+    if not differing_files and (is_in_use or not has_unknown_files):
         desired.use_run_folder(folder)
+
+
+def _read_run_code(remote: RemoteShell, desired: DesiredHostState, folder: str) -> dict[str, str]:
+    """Return the hashes in a run's code.json as in `desired.run_code`; none without that file."""
+    script = build_script_call("read_files.sh", f"{folder}/{RunFiles.CODE}")
+    try:
+        stored = dict(json.loads(decode_lines(remote.read_output(script))[0])["files"])
+    except (ValueError, LookupError, TypeError):
+        return {}
+    prefix = f"{desired.app_name}/" if desired.app_name else ""
+    return {f"{prefix}{path}": stored[path] for path in stored}
+
+
+def _list_lost_files(
+    code_files: Iterable[str], desired: DesiredHostState, contents: MachineContents
+) -> list[str]:
+    """Return those files of the user's code that the hub lacks after `--apply`."""
+    owners_paths = contents.listing.paths.keys() - contents.record.files
+    present = owners_paths | {entry.path for entry in desired.entries}
+    paths = (f"{desired.host.paths.code}/{file}" for file in code_files)
+    return [
+        path for path in paths if not (path in present or path.startswith(desired.kept_folders))
+    ]
 
 
 def list_changed_code(desired: DesiredHostState, current: HostFacts) -> list[str]:
@@ -100,12 +120,12 @@ def has_runs_to_move(
 def describe_run_change(
     desired: DesiredHostState, current: HostFacts, contents: MachineContents, last_run: str
 ) -> Iterator[str]:
-    """Yield lines on what becomes of `last_run`, the folder of the hub's last single run."""
+    """Yield lines on what a change of the hub does to `last_run`, its last single run's folder."""
     existing = contents.listing.paths
     if last_run not in existing or not desired.run_folder or desired.runs_folder:
         return
     if desired.run_folder == last_run:
-        if current.owner.topology not in ("", desired.topology):
+        if current.owner.topology:  # after `remove`, installing again is no change
             yield f"this change begins no other run: {last_run} is in use until `train` starts over"
         return
     if desired.run_folder in existing:

@@ -15,12 +15,17 @@ from hierfl.cli.run_context import load_resolved_config
 from hierfl.config.digest import hash_run_values
 from hierfl.deploy.ssh.federation_identity import NO_AUTHORITY, FederationIdentity
 from hierfl.deploy.ssh.machine_record import get_record_path
+from hierfl.runs.code_record import record_code
 from tests.unit.deploy.ssh.shelf import describe_model, write_file, write_program
 
 pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to users"),
     pytest.mark.medium,
 ]
+
+
+def get_cloud_unit() -> Path:
+    return Path(get_record_path()).with_name("hierfl-cloud.service")
 
 
 class Student:
@@ -57,7 +62,7 @@ class Student:
         """Install the federation, and write what its nodes would; return these files."""
         done = self.deploy("--apply")
         assert done.code == 0, done.err
-        unit = Path(get_record_path()).with_name("hierfl-cloud.service").read_text()
+        unit = get_cloud_unit().read_text()
         run = Path(unit.split("--out ")[1].split()[0])
         model = Path(self.paths.nodes, f"{self.device}.model")
         files = [run / "config.yaml", run / "latest.safetensors"]
@@ -409,6 +414,17 @@ def test_an_unreadable_record_stops_every_change(students, content, remedy) -> N
     assert done.code == 1 and remedy in done.err and all(file.exists() for file in files)
 
 
+def store_run_as_an_earlier_release(student: Student) -> Path:
+    """0.11.0 has named a run's folder after the settings alone, and has written no record."""
+    run = student.train()[0].parent
+    config = load_resolved_config(student.folder / "tree.yaml", [])
+    former = run.rename(run.with_name(f"demo-{hash_run_values(config)[:8]}"))
+    unit = get_cloud_unit()
+    unit.write_text(unit.read_text().replace(str(run), str(former)))
+    Path(get_record_path()).unlink()
+    return former
+
+
 def test_changed_code_begins_another_run_and_an_upgrade_none(students, monkeypatch) -> None:
     student = students[0]
     monkeypatch.syspath_prepend(student.folder)
@@ -421,17 +437,40 @@ def test_changed_code_begins_another_run_and_an_upgrade_none(students, monkeypat
     text = student.deploy("--apply").out
     assert "another run begins" in text and "after a change of owned_net.py\n" in text
     assert f"the earlier run stays in {first}" in text
-    second = student.train()[0].parent
+    student.train()
     assert "begins no other run" in student.deploy("--apply", "--set", "data.root=/srv").out
 
-    # 0.11.0 has named the folder after the settings alone, and has written no record.
-    config = load_resolved_config(student.folder / "tree.yaml", [])
-    former = second.rename(second.with_name(f"demo-{hash_run_values(config)[:8]}"))
-    unit = Path(get_record_path()).with_name("hierfl-cloud.service")
-    unit.write_text(unit.read_text().replace(str(second), str(former)))
-    Path(get_record_path()).unlink()
+    former = store_run_as_an_earlier_release(student)
+    unit = get_cloud_unit()
     for _ in range(2):
         assert student.deploy("--apply").code == 0 and f"--out {former} " in unit.read_text()
     assert str(former) in json.loads(Path(get_record_path()).read_text())["federations"][-1]["runs"]
     net.write_text("WIDTH = 10\n")
     assert f"the earlier run stays in {former}" in student.deploy("--apply").out
+
+
+@pytest.mark.parametrize("is_upgraded_first", [False, True])
+@pytest.mark.parametrize("changed_file", ["", "widths.json", "added.yaml", "vocab.txt"])
+def test_a_run_of_an_earlier_release_ends_with_an_added_or_deleted_file(
+    students, monkeypatch, changed_file, is_upgraded_first
+) -> None:
+    student = students[0]
+    monkeypatch.syspath_prepend(student.folder)
+    package = student.folder / "upgraded_package"
+    student.tree["model"] = f"{package.name}:build"
+    for name in ("__init__.py", "widths.json", "vocab.txt"):
+        write_file(package / name, "[8]")
+    former = store_run_as_an_earlier_release(student)
+    record_code(load_resolved_config(student.folder / "tree.yaml", []), former, resumes=False)
+    if is_upgraded_first:
+        assert student.deploy("--apply").code == 0
+    if changed_file == "widths.json":
+        (package / changed_file).unlink()
+    elif changed_file:
+        write_file(package / changed_file, "[9]")
+    text = student.deploy("--apply").out
+    if changed_file:
+        assert ("begins no other run" in text) == (changed_file == "vocab.txt")
+    student.deploy("--apply")  # the choice is the same if the new run has not begun
+    is_in_use = f"--out {former} " in get_cloud_unit().read_text()
+    assert is_in_use == (changed_file in ("", "vocab.txt"))
