@@ -122,9 +122,10 @@ class TrainingDevice(RoundFollower):
     def _may_be_last_ballot(self, step: int) -> bool:
         """Return whether the ballot of a step carries the model's buffers, as a last one must.
 
-        A late ballot is the device's last if it arrives in the last step. The device expects that
-        if the ballot may be up to twice as late as its previous one. Its first ballot has the
-        buffers too, so that the edge has some of each device, however late the others are.
+        A late ballot is the device's last if it arrives in the last step, and any ballot can be
+        late. So the first ballot has the buffers, and another one whenever the number of remaining
+        steps falls below a power of two. The buffers that the edge gets are then older than the
+        device's last ballot by fewer steps than that ballot is late.
         """
         if self._has_round_time or step == self._max_steps:
             return True
@@ -133,8 +134,9 @@ class TrainingDevice(RoundFollower):
         earlier_steps = self.round_state.answered_steps[:-1]
         if not earlier_steps:
             return True
-        missed_steps = step - earlier_steps[-1] - 1
-        return step + 2 * missed_steps >= self._max_steps
+        remaining_steps = self._max_steps - step
+        remaining_before = self._max_steps - earlier_steps[-1]
+        return remaining_steps.bit_length() < remaining_before.bit_length()
 
     # -- the device's parts ----------------------------------------------------------------------
 

@@ -13,7 +13,9 @@ from torch import nn
 import hierfl
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.algorithms.ef_lion import EFLion, EFLionRound
+from hierfl.clients.device import TrainingDevice
 from hierfl.config import load_config
+from hierfl.deploy.launcher.simulated_gradients import GradientTimer
 from hierfl.deploy.replay.main import replay_run
 from hierfl.errors import ConfigError
 from hierfl.planning.plan import collect_config_notes, resolve_config
@@ -50,6 +52,10 @@ def build_linear():
     linear = nn.Linear(16, 2, bias=False)
     nn.init.zeros_(linear.weight)
     return nn.Sequential(nn.Flatten(), linear)
+
+
+def build_with_slow_batch_norm():
+    return nn.Sequential(nn.Flatten(), nn.BatchNorm1d(16, momentum=0.1), nn.Linear(16, 2))
 
 
 def build_with_batch_norm():
@@ -142,14 +148,48 @@ def test_batch_norm_has_the_statistics_of_a_device_that_is_not_asked_in_the_last
     np.testing.assert_allclose(saved, inputs.mean(0), atol=1e-5)
 
 
-def test_a_device_sends_its_buffers_only_twice_in_a_round(tmp_path):
+@pytest.mark.parametrize(("stalled_step", "newest_step"), [(19, 19), (18, 17), (16, 13)])
+def test_a_sudden_stall_does_not_lose_a_devices_statistics(
+    tmp_path, monkeypatch, stalled_step, newest_step
+):
+    """Device d is on time until one ballot stalls, and counts only in the last step."""
+    steps = 20
+    vote = TrainingDevice.vote
+    get_seconds = GradientTimer.get_seconds
+    stalled_devices = []
+
+    def note_stall(device, request):
+        if (device.start.node, request.step) == ("d", stalled_step):
+            stalled_devices.append(device)
+        return vote(device, request)
+
+    def add_stall(timer):
+        stall_s = steps - stalled_step - 0.5 if timer._device in stalled_devices else 0
+        return get_seconds(timer) + stall_s
+
+    monkeypatch.setattr(TrainingDevice, "vote", note_stall)
+    monkeypatch.setattr(GradientTimer, "get_seconds", add_stall)
+    sets = [f"model={__name__}:build_with_slow_batch_norm", "speeds={'*': 1s}"]
+    result = run(tmp_path, *LATE, *sets, "algorithm.rounds=1", f"algorithm.edge_steps={steps}")
+    assert result.device_shares["d"].ballots == stalled_step
+
+    # Each batch is a device's whole data, whose mean the running mean approaches from zero.
+    expected = sum(
+        load(name)[0][0].flatten(1).sum(0) * (1 - 0.9 ** (newest_step if name == "d" else steps))
+        for name in SAMPLES
+    ) / sum(SAMPLES.values())
+    saved = load_file(tmp_path / "model.safetensors")["1.running_mean"]
+    np.testing.assert_allclose(saved, expected, atol=1e-5)
+
+
+def test_a_device_sends_its_buffers_in_four_of_six_steps(tmp_path):
     sets = [f"model={__name__}:build_with_batch_norm", "algorithm.name=hier-signsgd"]
     sets.append("speeds={'*': 1s}")
     waiting = run(tmp_path / "waiting", *WAITING, *sets)
     late = run(tmp_path / "late", *LATE, *sets)
     buffer_bytes = 4 * sum(buffer.numel() for buffer in build_with_batch_norm().buffers())
     added = late.summary["bytes"]["device_up"] - waiting.summary["bytes"]["device_up"]
-    assert added == ROUNDS * len(SAMPLES) * buffer_bytes
+    assert added == ROUNDS * len(SAMPLES) * buffer_bytes * len([1, 3, 5])  # besides the last step
     assert model(late) == model(waiting)
 
 
