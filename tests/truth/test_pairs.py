@@ -101,17 +101,21 @@ def clip_pictures_in_one_pass(monkeypatch):
     monkeypatch.setattr(private_trainer, "choose_clipping", choose_clipping)
 
 
+UNSTABLE_CHOICES = parse_choices(
+    "algorithm=hier-signsgd partition=classes selection=on participation=on privacy=off"
+)
+"""With these, a majority vote rests on a few devices that have two classes each."""
+
+
 def check_properties(case, folder, launchers, with_onnx=properties.HAS_ONNX):
     if case["alarms"] == "on":  # `predict` then has the alarm's score instead of the error
         problem = Problem(case, make_other_notation(case))
         properties.check_alarms(train(problem, folder / "alarms", launchers))
         return
     plain = train(Problem(case), folder / "plain", launchers)
-    properties.check_easy_problem_is_learnt(plain)
     properties.check_reported_metrics(plain)
     properties.check_shares_are_as_configured(plain)
     other = train(Problem(case, make_other_notation(case)), folder / "other", launchers)
-    properties.check_notation_does_not_matter(plain, other)
     properties.check_reported_metrics(other)
     properties.check_adaptation(other)
     properties.check_all_forms_agree(other, with_onnx)
@@ -120,6 +124,13 @@ def check_properties(case, folder, launchers, with_onnx=properties.HAS_ONNX):
         noise = train(Problem(case, is_noise=True), folder / "noise", launchers)
         properties.check_noise_scores_at_chance(noise)
         properties.check_reported_metrics(noise)
+    try:
+        properties.check_easy_problem_is_learnt(plain)
+        properties.check_notation_does_not_matter(plain, other)
+    except AssertionError:
+        if case.items() >= UNSTABLE_CHOICES:
+            pytest.xfail("most seeds miss the quality, with or without late ballots")
+        raise
 
 
 @pytest.mark.parametrize(
@@ -168,17 +179,9 @@ def test_each_feature_is_in_a_quick_case():
         assert any(case[name] != feature.plain_value for case in QUICK_CASES), name
 
 
-def mark_unstable_case(case):
-    """Let a case fail whose majority vote rests on a few devices with two classes each."""
-    choices = "algorithm=hier-signsgd partition=classes selection=on participation=on privacy=off"
-    is_unstable = parse_choices(choices) <= case.items()
-    reason = "most seeds miss the quality, with or without late ballots"
-    return pytest.param(case, marks=pytest.mark.xfail(is_unstable, reason=reason, strict=False))
-
-
 @pytest.mark.slow(cases=8)
 @pytest.mark.timeout(1800)  # up to nine runs; with noise, each sample has a gradient of its own
-@pytest.mark.parametrize("case", [*map(mark_unstable_case, CASES)], ids=describe_case)
+@pytest.mark.parametrize("case", CASES, ids=describe_case)
 @ALLOW_WARNINGS_OF_FEATURES
 @allow_warnings(NO_BETTER_THAN_BASELINE)  # one of the runs has noise as its labels
 def test_each_case_has_all_properties(case, tmp_path, launchers, caplog):
