@@ -103,7 +103,7 @@ class ModelSelection:
             round_: the round after which the model was evaluated; 0: it is the former model.
             metrics: the metrics; None or NaN stands for a value that is not finite.
             coverage: the devices and samples that the metrics cover; None: always the same.
-            is_last: whether no round follows.
+            is_last: whether no round follows, or none did when the model was evaluated.
 
         Raises:
             ConfigError: if the task does not compute the metric.
@@ -131,10 +131,13 @@ class ModelSelection:
         is_best = False
         is_late = coverage is not None and bool(coverage.late)
         self.late_evaluations += is_late
-        if is_late:
-            is_ignored = not is_last
-        else:
-            is_ignored = 0 < self._incomplete_evaluations <= MAX_MISSED_EVALUATIONS
+        is_ignored = 0 < self._incomplete_evaluations <= MAX_MISSED_EVALUATIONS
+        common = coverage.versus_best if coverage else None
+        if is_late and not is_last:
+            is_ignored = True
+        elif is_late and common is not None and _is_finite(common.earlier):
+            # A restarted cloud lacks this comparison, and the last model would win without one.
+            is_ignored = False
         if is_ignored:
             log.debug("round %d: the model is not compared, because a device is late", round_)
         elif _is_finite(value) and self._replaces_best(round_, value, coverage, margin):

@@ -43,6 +43,7 @@ from hierfl.rounds.outcome import NO_IMPROVEMENT_ROUND
 from hierfl.rounds.placer import make_placer
 from hierfl.rounds.runner import ParentStateWriter, RoundRunner
 from hierfl.rounds.state import ParentState, RoundResult
+from hierfl.runs.best_evaluation import read_best_evaluation
 from hierfl.runs.coverage import Coverage
 from hierfl.runs.metric_keys import get_line_metrics
 from hierfl.runs.missing_metric import explain_missing_metric
@@ -91,6 +92,7 @@ class CloudTraining:
         self._warnings = warnings
         self._kept_models = initial.kept_models
         self._grid = grid
+        self._out = out
         self._adapt = partial(adapt_on_devices, config, initial.task, grid, view)
         self._checkpoints = initial.checkpoints
         if self._checkpoints is not None:  # the lines decide the best model, and when to stop
@@ -189,9 +191,12 @@ class CloudTraining:
 
     def _restore_evaluations(self) -> None:
         """Read the evaluations of the previous process, and repeat the missing evaluations."""
+        saved_round, _ = read_best_evaluation(self._out) or (0, {})
         for line in self._run_writer.resume_metrics(self._state.round - 1):
+            # In a run that was extended, the saved model may have been judged as the last one.
+            is_last = line["round"] in (self._config.algorithm.rounds, saved_round)
             self._update_best_model(
-                line["round"], get_line_metrics(line), Coverage.from_record(line)
+                line["round"], get_line_metrics(line), Coverage.from_record(line), is_last
             )
         if self._selection.former_metrics_file and self._state.round == 1:
             self._evaluator.start_evaluation(0, self._state)
@@ -244,7 +249,9 @@ class CloudTraining:
 
     def _on_evaluation(self, evaluation: ModelEvaluation) -> None:
         """Handle a round's evaluation; round 0 is the model of the previous run."""
-        if self._update_best_model(evaluation.round, evaluation.metrics, evaluation.coverage):
+        is_last = evaluation.round == self._config.algorithm.rounds
+        coverage = evaluation.coverage
+        if self._update_best_model(evaluation.round, evaluation.metrics, coverage, is_last):
             # Save before the round's line is written: a restart does not evaluate such rounds
             # again.
             self._run_writer.save_best_model(evaluation)
@@ -252,11 +259,12 @@ class CloudTraining:
             self._latest_model.add_round(evaluation)
             self._run_writer.write_round_metrics(evaluation)
 
-    def _update_best_model(self, round_: int, metrics: Figures, coverage: Coverage | None) -> bool:
+    def _update_best_model(
+        self, round_: int, metrics: Figures, coverage: Coverage | None, is_last: bool
+    ) -> bool:
         """Return whether the model after a round is the best so far, which nodes keep."""
         selection = self._selection
         keeps_best = self._config.evaluate.keep_best
-        is_last = round_ == self._config.algorithm.rounds
         is_best = selection.add_evaluation(round_, metrics, coverage, is_last) and keeps_best
         # The model after a round is the base of the next one.
         self._rounds.compared_rounds = [

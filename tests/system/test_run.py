@@ -227,6 +227,23 @@ def test_a_finished_run_goes_on_to_the_bits_of_a_longer_one(keys, tmp_path):
     assert done.returncode == 2 and "the run has 5 rounds already" in done.stderr
 
 
+@pytest.mark.medium
+def test_an_extended_run_names_its_saved_best_model_although_a_device_was_late(tmp_path):
+    sets = [*TINY, "--set=evaluate.keep_best=true", "--set=algorithm.rounds=2"]
+    assert hierfl("run", *sets, "--out", str(tmp_path)).returncode == 0
+    assert summary(tmp_path)["best"]["round"] == 2
+    first, last = metrics(tmp_path)
+    # As if the last model had won on the devices that were in time, against a very good one.
+    first["loss"] = first["metrics"]["loss"] = 0.01
+    common = {"samples": 50, "new": 0.001, "earlier": 0.01, "has_joined": False}
+    last["evaluated_on"] |= {"samples": 50, "missing": 1, "late": 1, "versus_best": common}
+    (tmp_path / "metrics.jsonl").write_text(f"{json.dumps(first)}\n{json.dumps(last)}\n")
+    done = hierfl("run", "--resume", "--out", str(tmp_path), "--set=algorithm.rounds=3")
+    assert done.returncode == 0, done.stderr
+    saved_round = json.loads((tmp_path / "best.json").read_text())["round"]
+    assert summary(tmp_path)["best"]["round"] == saved_round
+
+
 @pytest.mark.slow
 def test_roles_started_by_hand_on_fixed_ports_do_the_same(tmp_path: Path) -> None:
     rounds = [*TINY, "--set", "algorithm.rounds=2"]

@@ -75,3 +75,15 @@ def test_the_last_model_is_judged_although_a_device_stays_late(earlier, best_rou
         assert selection.best[0] == 1
         selection.add_evaluation(round_, {"accuracy": 0.95}, partial, is_last=round_ == 9)
     assert selection.best[0] == best_round and not selection.stop_reason
+
+
+@pytest.mark.parametrize(("late_rounds", "best_round"), [(1, 1), (2, 1), (8, 9)])
+@pytest.mark.parametrize("common", [None, CommonMetric(0, None, None, has_joined=False)])
+def test_a_late_last_model_does_not_win_uncompared(late_rounds, best_round, common) -> None:
+    """A restarted cloud cannot compare; only a best model that is long out of date gives way."""
+    selection = ModelSelection(Evaluate(keep_best=True))
+    selection.add_evaluation(1, {"loss": 1.0}, Coverage(4, 400, "all"))
+    partial = Coverage(3, 300, "some", common, missing=1, late=1)
+    for round_ in range(10 - late_rounds, 10):
+        selection.add_evaluation(round_, {"loss": 8.0}, partial, is_last=round_ == 9)
+    assert selection.best[0] == best_round
