@@ -152,7 +152,7 @@ class HostUpdate:
     def adopt_results(self, adopted: Iterable[FederationIdentity]) -> None:
         """For `--adopt`, take the assumed results, and those of what any host has adopted."""
         if self._desired.units:
-            paths = self._contents.adopt_results([self._desired.identity, *adopted])
+            paths = self._contents.adopt_results(adopted)
             if paths:
                 self._report(f"adopting {join_names(paths, MAX_NAMED_PATHS)}")
                 self._has_changed = True

@@ -34,7 +34,7 @@ from hierfl.deploy.ssh.units import (
     list_state_writers,
     render_unit_file,
 )
-from hierfl.runs.code_record import CodeRecord
+from hierfl.runs.code_record import CodeRecord, hash_user_sources
 from hierfl.shipping.code_bundle import SETTINGS_SUFFIXES, is_code
 from hierfl.shipping.requirements import TopologyRequirements, needs_torch
 from hierfl.tls.identity import CA_FILE_STEM
@@ -130,12 +130,13 @@ class DesiredHostState:
         topology: the text of the host's topology file; "": the host has no nodes.
         run_code: the files that belong to a run like its settings, by their paths in the folder of
             code: the user's modules and settings, and the model of `start_from`.
+        used_code: the paths in `run_code` that a run can use. An app has others, such as scripts.
         run_folder: the `--out` of the cloud; "": the host has no cloud.
         settings_run_folder: the `run_folder` of the same settings without any `run_code`.
         runs_folder: the cloud's folder of runs if the topology has `repeat`; else "".
         state_writers: see `list_state_writers`.
         state_folders: the folders in `paths.state` to which the host's nodes write.
-        app_name: the name of a Flower app's folder in the folder of code; "": there is no app.
+        app_prefix: a Flower app's folder in the folder of code, with a final slash; "": no app.
         app_folders: the working folders of a Flower app's nodes, which their user creates.
         installs_package: whether a package is installed into a venv on the host.
         extras: the extras of hierfl that the host's nodes need.
@@ -166,6 +167,7 @@ class DesiredHostState:
         self.identity = identity or identify_federation(config)
         self.topology = ""
         self.run_code = CodeRecord({})
+        self.used_code = set[str]()
         self.settings_run_folder = get_cloud_run_folder(config, host) if CLOUD in host.nodes else ""
         self.run_folder = self.settings_run_folder
         self.runs_folder = self.run_folder if config.repeat is not None else ""
@@ -178,7 +180,7 @@ class DesiredHostState:
         self.needs_torch = needs_torch(config, roles, (code or {}).values())
         self.encoder = needs.encoder if needs else None
         self.kept_folders: tuple[str, ...] = ()
-        self.app_name = config.app.path.resolve().name if config.app else ""
+        self.app_prefix = f"{config.app.path.resolve().name}/" if config.app else ""
         self.app_folders = list[str]()
         if not self.units:
             return
@@ -193,6 +195,8 @@ class DesiredHostState:
         if self.run_folder:
             self.run_code = _hash_run_code(code or {}, files.get(INITIAL_MODEL_FILE))
         if self.run_code.files:
+            used = {f"{self.app_prefix}{path}" for path in hash_user_sources(config)}
+            self.used_code = self.run_code.files.keys() & {*used, INITIAL_MODEL_FILE}
             self.run_folder = get_cloud_run_folder(config, host, self.run_code.digest)
         self._config = config = _select_host_settings(config, host)
         topology = _make_cached_topology_entry(config, host, topologies)

@@ -56,8 +56,9 @@ def record_earlier_results(
     if installed is None and (left := identify_topology(owner.topology)):  # by `nodes: []`
         record.federations.append(_list_topology_results(left, owner.topology, paths, listing))
     for results in record.federations:
-        is_installed = installed is not None and installed.is_same(results.identity)
-        results.is_assumed = not (is_installed or results.identity.has_chosen_name)
+        results.is_assumed = not results.identity.has_chosen_name
+    for results in record.find_results(installed) if installed else ():
+        results.is_assumed = False
 
 
 def record_installed_federation(

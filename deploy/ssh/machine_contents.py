@@ -68,7 +68,8 @@ class MachineContents:
         if adopts and record.federations:
             last = record.federations[-1].identity
             if not last.is_same(identity):
-                record.reassign_results(last, identity)
+                for results in record.find_adoptable_results(last):
+                    results.assign_to(identity)
         self.is_last = all(last.identity.is_same(identity) for last in record.federations[-1:])
         self.listing = listing
         self.record = record
@@ -91,15 +92,25 @@ class MachineContents:
         return [path for path in self.listing.list_results(self.own) if path in assumed]
 
     def adopt_results(self, federations: Iterable[FederationIdentity]) -> list[str]:
-        """Make what these federations have left surely this one's; return the paths that change."""
-        doubted = [*self.map_other_results(), *self.list_assumed_results()]
-        adopted = {
-            path
-            for former in federations
-            for results in self.record.reassign_results(former, self.own.identity)
-            for path in self.listing.list_results(results)
-        }
-        return [path for path in dict.fromkeys(doubted) if path in adopted]
+        """Make the assumed results, and those of these federations, surely this federation's.
+
+        Returns:
+            The paths that were not surely this federation's before.
+        """
+        list_paths = self.listing.list_results
+        assumed = self.list_assumed_results()
+        doubted = dict.fromkeys([*self.map_other_results(), *assumed])
+        adopted = [
+            results
+            for results in self.record.federations
+            if results.is_assumed and not {*assumed}.isdisjoint(list_paths(results))
+        ]
+        for identity in federations:
+            adopted += self.record.find_adoptable_results(identity)
+        for results in adopted:
+            results.assign_to(self.own.identity)
+        adopted_paths = {path for results in adopted for path in list_paths(results)}
+        return [path for path in doubted if path in adopted_paths]
 
     def map_other_results(self) -> dict[str, str]:
         """Return the federation's name for each path that is a result of another federation."""

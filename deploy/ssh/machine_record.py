@@ -37,6 +37,11 @@ class FederationResults(BaseModel):
     work: list[str] = []
     is_assumed: bool = False
 
+    def assign_to(self, owner: FederationIdentity) -> None:
+        """Make these results surely those of a federation; they stay with their name."""
+        self.identity = owner.model_copy(update={"name": self.identity.name})
+        self.is_assumed = False
+
     def add_results(self, other: FederationResults) -> None:
         """Add the paths of other results at the end, also those that these have already."""
         self.runs = append_paths(self.runs, other.runs)
@@ -70,27 +75,31 @@ class MachineRecord(BaseModel):
         Assumed results are returned, and stay in the record too.
         """
         own = FederationResults(identity=identity)
-        for results in self._find_results(identity):
+        for results in self.find_results(identity):
             own.add_results(results)
             if not results.is_assumed:
                 self.federations.remove(results)
         return own
 
-    def reassign_results(
-        self, former: FederationIdentity, owner: FederationIdentity
-    ) -> list[FederationResults]:
-        """Make the results of one federation surely those of another, and return them."""
-        found = self._find_results(former)
-        for results in found:
-            results.identity = owner.model_copy(update={"name": results.identity.name})
-            results.is_assumed = False
-        return found
-
-    def _find_results(self, identity: FederationIdentity) -> list[FederationResults]:
+    def find_results(self, identity: FederationIdentity) -> list[FederationResults]:
+        """Return a federation's results under its present name."""
         return [
             results
             for results in self.federations
             if results.identity.name == identity.name and results.identity.is_same(identity)
+        ]
+
+    def find_adoptable_results(self, identity: FederationIdentity) -> list[FederationResults]:
+        """Return a federation's results, also those under a former name if that is on record.
+
+        A release without a record has left no origin. Results with another name and the same nodes
+        then look like those from before a renaming, but may well be another federation's.
+        """
+        return [
+            results
+            for results in self.federations
+            if results.identity.is_same(identity)
+            and (results.identity.name == identity.name or results.identity.origin)
         ]
 
     def list_other_results(self, identity: FederationIdentity) -> list[FederationResults]:

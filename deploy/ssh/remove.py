@@ -14,6 +14,7 @@ from hierfl.config import Config
 from hierfl.deploy.ssh import journal, units
 from hierfl.deploy.ssh.deployment import Deployment
 from hierfl.deploy.ssh.desired_state import locate_data_root
+from hierfl.deploy.ssh.federation_identity import FederationIdentity
 from hierfl.deploy.ssh.inventory import HostPaths, InventoryHost
 from hierfl.deploy.ssh.machine_contents import MachineContents
 from hierfl.deploy.ssh.machine_owner import MachineOwner, read_machine_owner
@@ -61,6 +62,8 @@ def _remove_from_host(
     identity = deployment.identity
     writers = units.list_state_writers(deployment.config, host)
     owner = read_machine_owner(remote, host)
+    if purge:
+        _check_proof_of_ownership(owner, identity)
     read_contents = partial(
         MachineContents, remote, writers, identity, host, owner, [journal.SETTINGS_FILE]
     )
@@ -97,6 +100,22 @@ def _remove_from_host(
         remote.run_as_root(build_record_script(contents.build_record(is_installed=False)))
     for line in (*_describe_removal(group_lines(output)), *_describe_rest(contents, host.paths)):
         report(line)
+
+
+def _check_proof_of_ownership(owner: MachineOwner, identity: FederationIdentity) -> None:
+    """Raise RunFailed if the caller has only a copy of the topology, as any student may have."""
+    origins = {
+        results.identity.origin
+        for results in owner.federations
+        if results.identity.is_same(identity)
+    }
+    if not identity.authority and origins - {""} and identity.origin not in origins:
+        raise RunFailed(
+            "this federation was installed from another folder, and its CA's certificate is not "
+            "here, so its results may be those of another federation",
+            "Purge from that folder, or copy its ca.crt to the folder of `security.certs`.\n"
+            "If both are lost, make new certificates, and install with --adopt first.",
+        )
 
 
 def _list_purged_paths(contents: MachineContents) -> list[str]:

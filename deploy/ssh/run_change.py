@@ -47,7 +47,7 @@ def keep_earlier_run_folder(
     is_in_use = current.runs_folder == folder and has_installed_code
     stored = _read_run_code(remote, desired, folder)
     # Where code.json is silent, only a run that is in use is known to have the installed files.
-    has_unknown_files = not desired.run_code.files.keys() <= stored.keys()
+    has_unknown_files = not desired.used_code <= stored.keys()
     differing_files = desired.run_code.list_changed_files(CodeRecord(stored))
     differing_files += _list_lost_files(stored, desired, contents)
     if not differing_files and (is_in_use or not has_unknown_files):
@@ -61,8 +61,7 @@ def _read_run_code(remote: RemoteShell, desired: DesiredHostState, folder: str) 
         stored = dict(json.loads(decode_lines(remote.read_output(script))[0])["files"])
     except (ValueError, LookupError, TypeError):
         return {}
-    prefix = f"{desired.app_name}/" if desired.app_name else ""
-    return {f"{prefix}{path}": stored[path] for path in stored}
+    return {f"{desired.app_prefix}{path}": stored[path] for path in stored}
 
 
 def _list_lost_files(

@@ -206,9 +206,23 @@ def test_a_new_record_does_not_make_such_results_the_callers(students, installer
     assert "--adopt" in student.deploy("remove", "--purge", "--yes").out
     assert all(file.exists() for file in files)
 
+    student.deploy("--apply")
+    student.tree["edges"][0]["devices"].append("new-pi")
     assert f"adopting {files[0].parent}" in student.deploy("--apply", "--adopt").out
     student.deploy("remove", "--purge", "--yes")
     assert not any(file.exists() for file in files)
+
+
+def test_a_named_federation_on_the_same_nodes_makes_no_unnamed_run_sure(students) -> None:
+    first, second = students
+    files = leave_as_an_earlier_release(first)
+    second.tree, second.host = first.tree | {"name": "other"}, first.host
+    second.make_keys()
+    assert second.deploy("--apply").code == 0
+    Path(get_record_path()).unlink()
+    first.make_keys()
+    assert first.deploy("remove", "--purge", "--yes").code == 1
+    assert all(file.exists() for file in files)
 
 
 @pytest.mark.parametrize("installs", [False, True])
@@ -255,6 +269,31 @@ def test_the_same_name_without_certificates_purges_no_other_nodes(students) -> N
     shutil.rmtree(second.folder / "certs")
     assert "another federation" in second.deploy("remove", "--purge", "--yes").err
     assert all(file.exists() for file in files)
+
+
+def test_a_copy_of_the_topology_can_fetch_but_needs_the_ca_to_purge(students) -> None:
+    first, second = students
+    second.tree, second.host = first.tree, first.host
+    files = first.train()
+    shutil.rmtree(second.folder / "certs")
+    assert "copy its ca.crt" in second.deploy("remove", "--purge", "--yes").err
+    assert second.deploy("fetch", "--out", "out").code == 0 and all(map(Path.exists, files))
+    write_file(second.folder / "certs/ca.crt", (first.folder / "certs/ca.crt").read_text())
+    assert second.deploy("remove", "--purge", "--yes").code == 0
+    assert not any(file.exists() for file in files)
+
+
+def test_adoption_takes_the_runs_under_a_former_name_too(students, tmp_path) -> None:
+    student = students[0]
+    student.tree["name"] = "former"
+    student.train()
+    student.tree["name"] = "present"
+    student.train()
+    student.folder = student.folder.rename(tmp_path / "new-laptop")
+    student.make_keys()
+    assert student.deploy("--apply", "--adopt").code == 0
+    assert student.deploy("fetch", "--set", "name=former", "--out", "out").code == 0
+    assert "name: former" in Path("out/1/config.yaml").read_text()
 
 
 def test_a_removed_federation_that_is_not_in_the_way_is_not_adopted(students) -> None:
