@@ -79,12 +79,13 @@ def test_a_deployed_device_fails_over(host, tmp_path, monkeypatch):
             monkeypatch.setattr(units, "SYSTEMD_UNIT_FOLDER", str(root))
             desired = DesiredHostState(config, machine, code)
             apply_desired_state(RemoteShell(machine, None), desired, print)
+            if node == "cloud":
+                site.run = Path(desired.run_folder)
         assert sorted(os.listdir(machines["a"].paths.certs)) == ["a.crt", "a.key", "ca.crt"]
 
         (workstation / "certs").rename(workstation / "locked-away")
         slow = Path(machines["b"].paths.code, "slow")
         slow.touch()
-        site.run = Path(units.get_cloud_run_folder(config, machines["cloud"]))
         for node in machines:
             (unit_file,) = (tmp_path / node).glob("*.service")
             site.running[node] = start_unit(unit_file, node, workstation / f"{node}.log")
