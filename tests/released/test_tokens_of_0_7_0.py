@@ -50,7 +50,10 @@ def test_the_run_goes_on_to_the_model_of_its_release(tmp_path, tmp_path_factory,
         done = hierfl(*line.split(), cwd=tmp_path)
         assert done.returncode == 0, done.stderr
     resumed, whole = (summary(tmp_path / name) for name in ("run", "whole"))
-    assert (resumed["model_sha256"], resumed["loss"]) == (whole["model_sha256"], whole["loss"])
+    assert resumed["model_sha256"] == whole["model_sha256"]
+    # A device with batches of 4 now evaluates 16 samples at a time, which changes float32's sums.
+    tolerance = 1e-7 if partition == "own" else 0
+    assert resumed["loss"] == pytest.approx(whole["loss"], rel=tolerance, abs=0)
     config, _ = parse_model_json(tmp_path / "model/model.json")
     assert config.data.token_targets == "ignored"
     assert (
