@@ -227,7 +227,8 @@ class Lab(ExitStack):
 
     def run_in_shell(self, text: str, cwd: Path) -> None:
         """Run a shell command in the lab, which must succeed."""
-        shell = ["ip", "netns", "exec", self._netns, "sh", "-c", text]
+        path = f"PATH={Path(sys.executable).parent}:{os.environ['PATH']}"  # as in an active venv
+        shell = ["ip", "netns", "exec", self._netns, "env", path, "sh", "-c", text]
         subprocess.run(shell, cwd=cwd, stdin=subprocess.DEVNULL, timeout=PATIENCE_S, check=True)
 
     def _machine(self, name: str, address: str) -> Machine:
