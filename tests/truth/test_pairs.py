@@ -58,6 +58,7 @@ ALLOW_WARNINGS_OF_FEATURES = allow_warnings(
     NO_TIME_COLUMN,  # `missing` in a table without times
     UNUSUAL_PRIVATE_DATA,  # with `privacy`, in place of a remark on missing values
     "it leaves out .* of its rows",  # `missing` with `window`, or in a reconstruction
+    "omit the windows with a change of class",  # recordings, whose class changes every six rows
     "have not changed.* step_sizes",  # `forecast` in the short run of `start_from`
     "lowered to the cloud's 1 edge",  # `strategy` with `regions`
     WORSE_THAN_LAST_MODEL,  # `repeat`
