@@ -17,8 +17,12 @@ from hierfl.planning.plan import resolve_config
 from hierfl.planning.privacy import check_new_run_budget
 from hierfl.protocol.privacy_history import decode_history
 from hierfl.runs.privacy_records import collect_run_records, sum_records
+from tests.expected_warnings import UNCHANGED_PARAMETERS, allow_warnings
 
 dp = pytest.importorskip("dp_accounting")
+
+# The noise has no seed, and the signs of four steps can bring both biases back to their start.
+pytestmark = allow_warnings(UNCHANGED_PARAMETERS)
 
 STEPS = 4
 
