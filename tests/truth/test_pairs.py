@@ -20,6 +20,7 @@ from tests.expected_warnings import (
     ABSENT_NODES,
     NO_BETTER_THAN_BASELINE,
     NO_TIME_COLUMN,
+    UNCOVERED_CLASS,
     UNUSUAL_PRIVATE_DATA,
     WORSE_THAN_LAST_MODEL,
     allow_warnings,
@@ -56,6 +57,7 @@ QUICK_CASES = [make_plain_case(parse_choices(text)) for text in QUICK_CHOICES]
 ALLOW_WARNINGS_OF_FEATURES = allow_warnings(
     ABSENT_NODES,  # with `mobility`, an edge may have no device
     NO_TIME_COLUMN,  # `missing` in a table without times
+    UNCOVERED_CLASS,  # a device may hold out none of its few recordings of a class
     UNUSUAL_PRIVATE_DATA,  # with `privacy`, in place of a remark on missing values
     "it leaves out .* of its rows",  # `missing` with `window`, or in a reconstruction
     "omit the windows with a change of class",  # recordings, whose class changes every six rows
