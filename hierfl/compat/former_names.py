@@ -1760,7 +1760,8 @@ hierfl.numerics.quantize hierfl.codecs
 hierfl.numerics.rng:generator hierfl.numerics.rng:make_keyed_generator
 hierfl.numerics.rng:random_bits hierfl.numerics.rng:draw_random_bytes
 hierfl.numerics.robust:BLOCK hierfl.numerics.robust:BLOCK_COLUMNS
-hierfl.numerics.robust:SORT_LIMIT hierfl.numerics.robust:MAX_ROWS_FOR_TRANSPOSITION_SORT
+hierfl.numerics.robust:MAX_ROWS_FOR_TRANSPOSITION_SORT hierfl.numerics.robust:MAX_ROWS_FOR_SORTING_NETWORK
+hierfl.numerics.robust:SORT_LIMIT hierfl.numerics.robust:MAX_ROWS_FOR_SORTING_NETWORK
 hierfl.numerics.robust:clip hierfl.numerics.robust:clip_to_median_multiple
 hierfl.numerics.robust:median hierfl.numerics.robust:compute_column_median
 hierfl.numerics.robust:median_of hierfl.numerics.robust:compute_elementwise_median

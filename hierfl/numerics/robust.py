@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import cache
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,8 +13,8 @@ from hierfl.numerics.buffers import Vector, iter_blocks
 BLOCK_COLUMNS = 1 << 14
 """Columns per block: a few rows of a block stay in the cache."""
 
-MAX_ROWS_FOR_TRANSPOSITION_SORT = 16
-"""Up to this number of rows, columns are sorted with O(rows^2) exchanges of whole rows."""
+MAX_ROWS_FOR_SORTING_NETWORK = 64
+"""Up to this number of rows, columns are sorted by exchanges between whole rows."""
 
 
 def compute_column_median(d: int, rows: Callable[[slice], Vector]) -> Vector:
@@ -96,29 +97,49 @@ def _average_nearest_rows(rows: Vector, neighbors: NDArray[np.intp]) -> Vector:
 
 def _compute_block_median(rows: Vector) -> Vector:
     count = len(rows)
-    middle = len(rows) // 2
-    result: Vector = rows[middle]
-    if count > MAX_ROWS_FOR_TRANSPOSITION_SORT:
+    middle = count // 2
+    if count > MAX_ROWS_FOR_SORTING_NETWORK:
         rows.partition((middle - 1, middle), axis=0)
+        ordered = [*rows]
     else:
-        _sort_columns(rows)
+        ordered = _sort_columns(rows)
+    result: Vector = ordered[middle]
     if count % 2 == 0:
         half = np.float32(0.5)
-        result = half * rows[middle - 1] + half * result  # halved before the sum: no overflow
+        result = half * ordered[middle - 1] + half * result  # halved before the sum: no overflow
     return result
 
 
-def _sort_columns(rows: Vector) -> None:
-    """Sort each column in place, by odd-even transposition.
+def _sort_columns(matrix: Vector) -> list[Vector]:
+    """Return the rows of a matrix whose columns are sorted; they use the given matrix's memory.
 
     Comparing whole rows, without branches, is about ten times faster than sorting column by column.
     """
-    smaller = np.empty_like(rows[0])
-    for turn in range(len(rows)):
-        for i in range(turn % 2, len(rows) - 1, 2):
-            np.minimum(rows[i], rows[i + 1], out=smaller)
-            np.maximum(rows[i], rows[i + 1], out=rows[i + 1])
-            rows[i] = smaller
+    rows = [*matrix]
+    spare = np.empty_like(rows[0])
+    for low, high in _list_exchanges(len(rows)):
+        smaller = np.minimum(rows[low], rows[high], out=spare)
+        np.maximum(rows[low], rows[high], out=rows[high])
+        spare = rows[low]
+        rows[low] = smaller
+    return rows
+
+
+@cache
+def _list_exchanges(count: int) -> list[tuple[int, int]]:
+    """Return the pairs of places that Batcher's odd-even merge sort compares, in order.
+
+    See Knuth, The Art of Computer Programming, volume 3, section 5.3.4.
+    """
+    pairs = []
+    for level in range((count - 1).bit_length()):
+        run = 1 << level  # the length of the sorted runs that are merged in twos
+        for distance in (run >> shift for shift in range(level + 1)):
+            for start in range(distance % run, count - distance, 2 * distance):
+                for low in range(start, min(start + distance, count - distance)):
+                    if low // (2 * run) == (low + distance) // (2 * run):
+                        pairs.append((low, low + distance))
+    return pairs
 
 
 def clip_to_median_multiple(

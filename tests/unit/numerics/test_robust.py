@@ -59,7 +59,7 @@ def test_the_median_is_that_of_numpy(matrix: np.ndarray) -> None:
 
 def test_any_number_of_rows() -> None:
     """Few rows are sorted by exchanges, many are partitioned."""
-    for rows in range(1, 2 * robust.MAX_ROWS_FOR_TRANSPOSITION_SORT + 5):
+    for rows in range(1, robust.MAX_ROWS_FOR_SORTING_NETWORK + 5):
         matrix = random(rows, 60)
         assert np.array_equal(columns_median(matrix), np.median(matrix, axis=0))
         expected = np.median(mixed_one_by_one(matrix), axis=0)
