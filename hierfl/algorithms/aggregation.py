@@ -74,6 +74,11 @@ class BallotAggregator:
     def __post_init__(self) -> None:
         options.check_choice("aggregation", self.method, AGGREGATION_METHODS)
 
+    @property
+    def takes_mean(self) -> bool:
+        """Whether `combine_vectors` is known to be a weighted mean; a subclass may replace it."""
+        return type(self) is BallotAggregator and self.method not in ROBUST_AGGREGATORS
+
     def clip_scales(self, scales: Sequence[np.ndarray]) -> list[np.ndarray]:
         """Return the devices' scales, float32[n] each, clipped if the method does that.
 
@@ -94,7 +99,7 @@ class BallotAggregator:
             wholes = (read(slice(0, d)) for read in scales)
             factors = robust.compute_norm_factors(wholes, CLIP_FACTOR)
             return [partial(_read_scaled, *pair) for pair in zip(scales, factors, strict=True)]
-        if self.method not in ("clip", "trust"):
+        if self.method not in ("clip", "trust") or len(scales) == 1:
             return list(scales)
         limit = compute_median_of_readers(d, scales)
         robust.scale_median_to_limit(limit, CLIP_FACTOR, self.zeros == "cancel")

@@ -38,6 +38,7 @@ import numpy as np
 from hierfl.algorithms import options
 from hierfl.algorithms.aggregation import (
     AGGREGATION_METHODS,
+    BLOCK_COORDINATES,
     BallotAggregator,
     SliceReader,
     check_scales,
@@ -55,11 +56,13 @@ from hierfl.algorithms.base import (
 )
 from hierfl.algorithms.hier_signsgd import TallyRound
 from hierfl.algorithms.mean import sum_weighted_reports
+from hierfl.algorithms.scaled_signs_mean import ScaledSignsMean
 from hierfl.codecs import Codec, Float32, Rounding, Sign
 from hierfl.codecs.scales import ScalesCodec
 from hierfl.errors import PayloadError
 from hierfl.numerics import signs, tally
 from hierfl.numerics.accelerator import iter_cache_blocks, move_to_device_of
+from hierfl.numerics.buffers import iter_blocks
 from hierfl.numerics.layout import Layout
 
 BETA_1 = np.float32(0.9)
@@ -257,7 +260,18 @@ class EFLionRound(TallyRound):
         self._clipped_scales: dict[int, SliceReader] = {}
         self._median_scales: SliceReader | None = None
         self._ballots: dict[int, np.ndarray] = {}
+        self._last_trusted: list[int] = []  # the devices whose ballots made the last step's mean
+        self._early_mean: ScaledSignsMean | None = None  # see `prepare_step`
         self._sum_of_means = np.zeros(self._d, np.float32)
+
+    def prepare_step(self, at: Step, ballots: int) -> None:
+        """Add this step's ballots as they arrive, if the last step had those of all devices.
+
+        If other devices vote than in the last step, `combine` starts anew.
+        """
+        devices = self._last_trusted
+        if devices and devices == sorted(self._scales) and self._algorithm.aggregation.takes_mean:
+            self._early_mean = ScaledSignsMean(self._d, devices, self._get_step_scales)
 
     def add(self, device: int, ballot: bytes) -> None:
         """Store a device's signs for this step, and the magnitudes sent with its first step."""
@@ -265,6 +279,8 @@ class EFLionRound(TallyRound):
         d = self._algorithm.layout.d
         scales_bytes = len(ballot) - signs.count_packed_bytes(d)
         bits = signs.check_packed_bits(ballot[max(scales_bytes, 0) :], d)
+        if scales_bytes or device in self._ballots:
+            self._early_mean = None  # what it has added may not hold any more
         if scales_bytes:
             check_scales(scales.decode(ballot[:scales_bytes]))
             self._scales[device] = scales.make_slice_decoder(ballot[:scales_bytes])
@@ -272,6 +288,8 @@ class EFLionRound(TallyRound):
         elif not self._scales:
             raise PayloadError("a first ballot without scales")
         self._ballots[device] = bits
+        if self._early_mean is not None:
+            self._early_mean.add_ballots(self._ballots)
 
     def combine(self, at: Step) -> np.ndarray:
         """Combine the devices' scaled signs by the `aggregation` method into one float32[d]."""
@@ -280,17 +298,31 @@ class EFLionRound(TallyRound):
         aggregation = self._algorithm.aggregation
         vectors = {device: self._make_scaled_signs_reader(device) for device in self._ballots}
         trusted = aggregation.select_trusted_devices(state, self._cluster_size, d, vectors, at)
-        weights = [1 / len(trusted)] * len(trusted)
+        if aggregation.takes_mean:
+            mean = self._complete_mean(trusted)
+        else:
+            weights = [1 / len(trusted)] * len(trusted)
+            mean = aggregation.combine_vectors(d, weights, [vectors[k] for k in trusted])
+        self._last_trusted = trusted
         self._ballots.clear()
-        mean = aggregation.combine_vectors(d, weights, [vectors[k] for k in trusted])
         if self._algorithm.settings.counts_late_ballots:
             sampled = at.participants or range(self._cluster_size)
             voters = [device for device in sampled if self._examples[device]]
-            mean *= np.float32(len(vectors) / len(voters))
+            if len(vectors) != len(voters):
+                mean *= np.float32(len(vectors) / len(voters))
             self._missed_steps.update(voters)
             for device in vectors:
                 del self._missed_steps[device]
         return mean
+
+    def _complete_mean(self, devices: list[int]) -> np.ndarray:
+        """Return the mean of the devices' S_k b_k in this step, float32[d]."""
+        if self._early_mean is not None and self._early_mean.devices != devices:
+            self._early_mean = None
+        mean = self._early_mean or ScaledSignsMean(self._d, devices, self._get_step_scales)
+        self._early_mean = None
+        mean.add_ballots(self._ballots)
+        return mean.vector
 
     def decide(self, at: Step) -> bytes:
         """Return the packed signs that the devices apply in this step, and update the momentum.
@@ -303,13 +335,14 @@ class EFLionRound(TallyRound):
         steps = max(self._algorithm.settings.steps, at.step)  # with `round_time` there may be more
         gain = compute_correction_gain(steps, at.lr)
         # In place where possible, since all devices wait for this loop.
-        for block in iter_cache_blocks(mean):
-            self._sum_of_means[block] += mean[block]
+        for block in iter_blocks(self._d, BLOCK_COORDINATES):
+            part = mean[block]
+            self._sum_of_means[block] += part
             corrected = state["common"][block] - state["own"][block]
             corrected *= gain
-            corrected += mean[block]
+            corrected += part
             momentum = state["momentum"][block]
-            direction = np.multiply(BETA_1, momentum, out=mean[block])
+            direction = np.multiply(BETA_1, momentum, out=part)
             direction += (1 - BETA_1) * corrected
             momentum *= BETA_2
             corrected *= 1 - BETA_2
@@ -320,11 +353,7 @@ class EFLionRound(TallyRound):
 
     def _make_scaled_signs_reader(self, device: int) -> Callable[[slice], np.ndarray]:
         """Return a function that computes S_k b_k for a slice."""
-        scales = self._get_clipped_scales(device)
-        missed = self._missed_steps[device]
-        # `trust` judges a device by its ballots, so a few large ones would escape it.
-        if missed and device in self._scales and self._algorithm.aggregation.method != "trust":
-            scales = partial(_read_with_raised_limit, self._scales[device], scales, missed + 1)
+        scales = self._get_step_scales(device)
         bits = self._ballots[device]
 
         def vector(block: slice) -> np.ndarray:
@@ -333,6 +362,16 @@ class EFLionRound(TallyRound):
             return scaled
 
         return vector
+
+    def _get_step_scales(self, device: int) -> SliceReader:
+        """Return a device's scales in this step: clipped, but less so after missed steps."""
+        scales = self._get_clipped_scales(device)
+        missed = self._missed_steps[device]
+        own_scales = self._scales.get(device, scales)
+        # `trust` judges a device by its ballots, so a few large ones would escape it.
+        if missed and scales is not own_scales and self._algorithm.aggregation.method != "trust":
+            return partial(_read_with_raised_limit, own_scales, scales, missed + 1)
+        return scales
 
     def _get_clipped_scales(self, device: int) -> SliceReader:
         """Return a device's scales, after clipping.
@@ -355,6 +394,8 @@ class EFLionRound(TallyRound):
     def _forget_derived_scales(self) -> None:
         self._clipped_scales.clear()
         self._median_scales = None
+        self._early_mean = None
+        self._last_trusted = []
 
     def report(self, at: Step) -> bytes:
         """Update the edge's control variate, and return the payload for the cloud.

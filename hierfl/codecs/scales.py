@@ -8,8 +8,8 @@ smaller have codes. A vector has one float32 scale.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable
-from functools import partial
 from itertools import accumulate, pairwise
 
 import numpy as np
@@ -117,20 +117,38 @@ class RowColumnMeans:
 
     def expand_slice(self, means: Vector, block: slice) -> Vector:
         """Return a slice of `expand_to_scales`, without computing the rest."""
-        scales = np.empty(block.stop - block.start, np.float32)
-        for tensor, shape, means_slice in zip(
-            self._layout.slices, self.shapes, self.slices, strict=True
-        ):
-            start = max(block.start, tensor.start)
-            stop = min(block.stop, tensor.stop)
-            if start >= stop:
-                continue
-            part = scales[start - block.start : stop - block.start]
-            if shape:
-                _expand_matrix(means[means_slice], shape[0], start - tensor.start, part)
-            else:
-                part[:] = means[means_slice]
-        return scales
+        return self.make_slice_expander(means)(block)
+
+    def make_slice_expander(self, means: Vector) -> Callable[[slice], Vector]:
+        """Return `expand_slice` for fixed means, with the work done that all slices share."""
+        factors = [
+            split_matrix_means(means[means_slice], shape[0]) if shape else means[means_slice]
+            for shape, means_slice in zip(self.shapes, self.slices, strict=True)
+        ]
+        tensors = self._layout.slices
+        stops = [tensor.stop for tensor in tensors]
+
+        def expand(block: slice) -> Vector:
+            first = bisect_right(stops, block.start)
+            last = bisect_left(stops, block.stop)
+            if first == last and isinstance(matrix := factors[first], tuple):
+                # The usual case in a large model needs no copy.
+                offset = tensors[first].start
+                return _expand_matrix(matrix, block.start - offset, block.stop - offset)
+            scales = np.empty(block.stop - block.start, np.float32)
+            for tensor, factor in zip(tensors[first : last + 1], factors[first:], strict=False):
+                start = max(block.start, tensor.start)
+                stop = min(block.stop, tensor.stop)
+                part = scales[start - block.start : stop - block.start]
+                if not isinstance(factor, tuple):
+                    part[:] = factor
+                elif part.size == tensor.stop - tensor.start:
+                    np.outer(*factor, out=part.reshape(len(factor[0]), -1))
+                else:
+                    part[:] = _expand_matrix(factor, start - tensor.start, stop - tensor.start)
+            return scales
+
+        return expand
 
 
 def split_matrix_means(means: Vector, rows: int) -> tuple[Vector, Vector]:
@@ -139,15 +157,12 @@ def split_matrix_means(means: Vector, rows: int) -> tuple[Vector, Vector]:
     return means[:rows], c / max(c.mean(), np.finfo(np.float32).tiny)
 
 
-def _expand_matrix(means: Vector, rows: int, offset: int, out: Vector) -> None:
-    """Fill `out` with the scales of a flattened matrix, from `offset` on."""
-    _, c = split_matrix_means(means, rows)
-    first_row, skipped = divmod(offset, c.size)
-    r = means[first_row : -(-(offset + out.size) // c.size)]
-    if r.size * c.size == out.size:
-        np.outer(r, c, out=out.reshape(r.size, c.size))
-    else:
-        out[:] = np.outer(r, c).reshape(-1)[skipped : skipped + out.size]
+def _expand_matrix(factors: tuple[Vector, Vector], start: int, stop: int) -> Vector:
+    """Return the scales of a flattened matrix from `start` to `stop`; see `split_matrix_means`."""
+    rows, columns = factors
+    first_row, skipped = divmod(start, columns.size)
+    whole_rows = rows[first_row : -(-stop // columns.size), None] * columns
+    return whole_rows.reshape(-1)[skipped : skipped + stop - start]
 
 
 class ScalesCodec:
@@ -190,7 +205,7 @@ class ScalesCodec:
 
     def make_slice_decoder(self, payload: BytesLike) -> Callable[[slice], Vector]:
         """Return a function for slices of the scales, given a payload that `decode` accepts."""
-        return partial(self._means.expand_slice, self._decode_means(payload))
+        return self._means.make_slice_expander(self._decode_means(payload))
 
     def _decode_means(self, payload: BytesLike) -> Vector:
         data = check_length(view_as_uint8(payload), self.size, "scales")

@@ -61,6 +61,8 @@ def pack(
             bits[_to_byte_slice(block)] = np.packbits(x[block] < thresholds[0], bitorder="little")
         return bits
     negative = np.empty(min(_PACK_BLOCK_COORDINATES, x.size), np.bool_)
+    if x.size > BLOCK_COORDINATES:  # NumPy copies short rows before it compares them
+        thresholds = np.tile(thresholds, BLOCK_COORDINATES // thresholds.size)
     n = thresholds.size
     for block in iter_blocks(x.size, _PACK_BLOCK_COORDINATES):
         part = x[block]
@@ -103,13 +105,20 @@ def unpack(bits: BytesLike, d: int) -> Vector:
     return signs.reshape(-1)[:d]
 
 
-def unpack_block(bits: PackedBits, block: slice) -> Vector:
+def make_sign_table(magnitude: float | np.float32) -> Vector:
+    """Return the eight signs of each byte times `magnitude`, float32[256, 8]."""
+    return _SIGNS_BY_BYTE * np.float32(magnitude)
+
+
+def unpack_block(bits: PackedBits, block: slice, table: Vector = _SIGNS_BY_BYTE) -> Vector:
     """Return a slice of `unpack` as a new vector; the slice begins at a multiple of 8.
+
+    With a `table` from `make_sign_table`, the signs have the table's magnitude.
 
     >>> unpack_block(np.array([0, 5], np.uint8), slice(8, 11))
     array([-1.,  1., -1.], dtype=float32)
     """
-    rows: Vector = _SIGNS_BY_BYTE.take(bits[_to_byte_slice(block)], axis=0)
+    rows: Vector = table.take(bits[_to_byte_slice(block)], axis=0)
     return rows.reshape(-1)[: block.stop - block.start]
 
 
@@ -135,7 +144,7 @@ def apply_sign_step(
         raise ValueError(f"the model must be float32[d], not {w.dtype}{list(w.shape)}")
     signs = check_packed_bits(bits, w.size)
     held_bits = None if held is None else check_packed_bits(held, w.size)
-    table = _SIGNS_BY_BYTE * np.float32(lr)
+    table = make_sign_table(lr)
     steps = np.empty((min(BLOCK_COORDINATES // 8, signs.size), 8), np.float32)
     for block in iter_blocks(w.size, BLOCK_COORDINATES):
         byte_range = _to_byte_slice(block)
