@@ -38,7 +38,6 @@ import numpy as np
 from hierfl.algorithms import options
 from hierfl.algorithms.aggregation import (
     AGGREGATION_METHODS,
-    BLOCK_COORDINATES,
     BallotAggregator,
     SliceReader,
     check_scales,
@@ -62,7 +61,6 @@ from hierfl.codecs.scales import ScalesCodec
 from hierfl.errors import PayloadError
 from hierfl.numerics import signs, tally
 from hierfl.numerics.accelerator import iter_cache_blocks, move_to_device_of
-from hierfl.numerics.buffers import iter_blocks
 from hierfl.numerics.layout import Layout
 
 BETA_1 = np.float32(0.9)
@@ -128,9 +126,10 @@ class EFLion(Algorithm):
         that its signs stand for in the whole round.
         """
         residual = state["residual"]
+        weight = np.float32(at.weight)
         for block in iter_cache_blocks(residual):
             part = residual[block]
-            part += np.float32(at.weight) * gradient[block]
+            part += gradient[block] if weight == 1 else weight * gradient[block]
         scales_payload = b""
         if at.step == at.first_step:
             scales_payload = self.scales_codec.encode(abs(residual))
@@ -335,7 +334,7 @@ class EFLionRound(TallyRound):
         steps = max(self._algorithm.settings.steps, at.step)  # with `round_time` there may be more
         gain = compute_correction_gain(steps, at.lr)
         # In place where possible, since all devices wait for this loop.
-        for block in iter_blocks(self._d, BLOCK_COORDINATES):
+        for block in iter_cache_blocks(mean):
             part = mean[block]
             self._sum_of_means[block] += part
             corrected = state["common"][block] - state["own"][block]

@@ -15,7 +15,7 @@ import numpy as np
 
 from hierfl.numerics.buffers import PackedBits, Vector, iter_blocks
 
-CACHE_BLOCK_COORDINATES = 1 << 15
+CACHE_BLOCK_COORDINATES = 1 << 16
 """The blocks of a few float32 vectors with this size fit into a CPU's L2 cache together."""
 
 

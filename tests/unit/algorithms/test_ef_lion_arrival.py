@@ -6,7 +6,7 @@ import pytest
 from hierfl.algorithms import ef_lion, scaled_signs_mean
 from hierfl.algorithms.aggregation import BallotAggregator
 from hierfl.algorithms.base import Settings, Step
-from hierfl.numerics import signs
+from hierfl.numerics import accelerator, signs
 from hierfl.numerics.layout import Layout
 
 LAYOUT = Layout(("a", "b", "none", "c", "d"), ((9, 31), (9,), (0,), (2, 3, 41), (70,)))
@@ -32,7 +32,7 @@ def compute_plain_mean(scales, ballots, missed, method):
 def test_steps_have_the_bits_of_the_formulas(seed, counts_late_ballots, monkeypatch):
     generator = np.random.default_rng(seed)
     monkeypatch.setattr(scaled_signs_mean, "BLOCK_COORDINATES", 64)
-    monkeypatch.setattr(ef_lion, "BLOCK_COORDINATES", 128)
+    monkeypatch.setattr(accelerator, "CACHE_BLOCK_COORDINATES", 128)
     monkeypatch.setattr(ef_lion, "MAX_EXPANDED_SCALES", generator.choice([0, 1 << 22]))
     devices = int(generator.choice([1, 2, 3, 4, 7, 20]))
     method = "clip" if seed % 4 else "mean"
