@@ -121,10 +121,14 @@ class RowColumnMeans:
 
     def make_slice_expander(self, means: Vector) -> Callable[[slice], Vector]:
         """Return `expand_slice` for fixed means, with the work done that all slices share."""
-        factors = [
-            split_matrix_means(means[means_slice], shape[0]) if shape else means[means_slice]
-            for shape, means_slice in zip(self.shapes, self.slices, strict=True)
-        ]
+        # Copies, since a view would keep all means in memory beside the factors.
+        factors: list[tuple[Vector, Vector] | Vector] = []
+        for shape, means_slice in zip(self.shapes, self.slices, strict=True):
+            if shape:
+                rows, columns = split_matrix_means(means[means_slice], shape[0])
+                factors.append((rows.copy(), columns))
+            else:
+                factors.append(means[means_slice].copy())
         tensors = self._layout.slices
         stops = [tensor.stop for tensor in tensors]
 
