@@ -1,44 +1,14 @@
-"""TCP proxies between a child and its parent, which can be cut, or pace and delay all bytes."""
+"""TCP proxies between a child and its parent, which can be cut, or delay all bytes."""
 
 from __future__ import annotations
 
 import asyncio
-import math
 from contextlib import suppress
 
 from hierfl.config.addresses import split_address
-from hierfl.link.network_meter import count_packet_bytes
 
 CHUNK = 1 << 16
-"""The most bytes that a connection sends in one turn, as in an aggregated frame of 802.11n."""
-
-READ_AHEAD_S = 0.002
-"""A connection asks for its next turn this early, so that a late timer leaves no gap."""
-
-
-class SharedChannel:
-    """A medium that carries one transmission at a time, in either direction, without bursts.
-
-    Args:
-        rate_bps: the bits per second of IP packets, with their acknowledgements.
-
-    Attributes:
-        transmissions: the end of each transmission in seconds, and its IP bytes.
-        late_s: by how many seconds a `Wire` has delivered each transmission too late.
-    """
-
-    def __init__(self, rate_bps: float) -> None:
-        self._rate_bps = rate_bps
-        self._idle_at = -math.inf
-        self.transmissions: list[tuple[float, int]] = []
-        self.late_s: list[float] = []
-
-    def transmit(self, size: int, now: float) -> float:
-        """Queue `size` bytes at the time `now`, and return when their last bit has been sent."""
-        ip_bytes = sum(count_packet_bytes(size, has_tls=False))
-        self._idle_at = max(self._idle_at, now) + 8 * ip_bytes / self._rate_bps
-        self.transmissions.append((self._idle_at, ip_bytes))
-        return self._idle_at
+"""The most bytes that are forwarded at a time, as in an aggregated frame of 802.11n."""
 
 
 class Wire:
@@ -47,13 +17,9 @@ class Wire:
     Args:
         parent: the address "HOST:PORT" of the parent.
         delay: by how many seconds bytes are delayed in each direction.
-        channel: paces the bytes before their delay; None: the rate has no limit.
     """
 
-    def __init__(
-        self, parent: str, delay: float = 0.0, channel: SharedChannel | None = None
-    ) -> None:
-        self._channel = channel
+    def __init__(self, parent: str, delay: float = 0.0) -> None:
         self._parent = split_address(parent)
         self._delay = delay
         self._ends: set[asyncio.StreamWriter] = set()
@@ -92,35 +58,24 @@ class Wire:
         self._ends |= ends
         try:
             async with asyncio.TaskGroup() as both:
-                both.create_task(self._pour(reader, parent))
-                both.create_task(self._pour(far_reader, child))
+                both.create_task(self._pour(reader, parent, is_upward=True))
+                both.create_task(self._pour(far_reader, child, is_upward=False))
         finally:
             self._ends -= ends
             for end in ends:
                 end.transport.abort()
 
-    async def _pour(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
-        """Forward bytes until one end is closed."""
+    async def _pour(
+        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, is_upward: bool
+    ) -> None:
+        """Forward bytes until one end is closed; `is_upward` says that the child sends them."""
         loop = asyncio.get_running_loop()
-        channel = self._channel
-
-        def deliver(data: bytes, due: float) -> None:
-            if not sink.is_closing():
-                sink.write(data)
-            if channel is not None:
-                channel.late_s.append(loop.time() - due)
-
         with suppress(ConnectionError):
             while data := await source.read(CHUNK):
-                if channel is not None:
-                    sent_at = channel.transmit(len(data), loop.time())
-                    loop.call_at(sent_at + self._delay, deliver, data, sent_at + self._delay)
-                    # Only one turn is queued at a time, so that the connections alternate.
-                    await asyncio.sleep(sent_at - READ_AHEAD_S - loop.time())
-                elif self._delay:
+                if self._delay:
                     loop.call_later(self._delay, sink.write, data)
                 else:
                     sink.write(data)
                     await sink.drain()
-        await asyncio.sleep(self._delay + (READ_AHEAD_S if channel else 0))
+        await asyncio.sleep(self._delay)
         sink.close()

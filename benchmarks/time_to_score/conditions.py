@@ -8,16 +8,13 @@ EDGES = ("east", "west")
 DEVICES_PER_EDGE = 4
 DEVICES = tuple(f"{edge}-{number}" for edge in EDGES for number in range(DEVICES_PER_EDGE))
 
+PARTITION = {"kind": "dirichlet", "alpha": 0.3, "within": "edge"}
+
 TARGET_ACCURACY = 0.85
 """On the test set."""
 
 TUNING_ACCURACY = 0.86
 """On the held-out samples. The margin lets other seeds and samples reach `TARGET_ACCURACY` too."""
-
-FIXED_TIME_S = 20.0
-
-TIME_LIMIT_S = 75.0
-"""A real run that is not good by then is stopped."""
 
 TUNING_SEED = 0
 SEEDS = (1, 2, 3)
@@ -30,44 +27,70 @@ On one core of a Xeon, the `cnn` has needed 0.7, 1.4, 2.1 and 3.8 times as long 
 and 256 samples.
 """
 
+GRADIENT_VARIATION = 0.1
+"""The standard deviation of the logarithm of a gradient's time, which is an assumption."""
+
+PI_GRADIENT_S = 0.05
+"""The mean seconds for a gradient of `USUAL_BATCH` samples on what the benchmark calls a Pi."""
+
 FLEETS = {
-    "equal": (0.05, 0.05, 0.05, 0.05),
-    "mixed": (0.02, 0.05, 0.05, 0.16),
-    "half": (0.05, 0.05, 0.16, 0.16),
+    "equal": (PI_GRADIENT_S,) * 4,
+    "mixed": (0.02, PI_GRADIENT_S, PI_GRADIENT_S, 0.16),
+    "half": (PI_GRADIENT_S, PI_GRADIENT_S, 0.16, 0.16),
 }
-"""The seconds for a gradient of `USUAL_BATCH` samples, on each device of an edge."""
+"""The mean seconds for a gradient of `USUAL_BATCH` samples, on each device of an edge."""
 
 LATE_QUORUM = 0.6
 """`quorum.devices` of the runs whose late ballots count: three of an edge's four devices."""
 
-SPLITS = {
-    "dir": "{kind: dirichlet, alpha: 0.3, within: edge}",
-    "iid": "{kind: iid}",
-    "dir_all": "{kind: dirichlet, alpha: 0.3}",
-}
-SPLIT_TITLES = {
-    "dir": "Dirichlet 0.3 within each edge",
-    "iid": "IID",
-    "dir_all": "Dirichlet 0.3 across all devices",
-}
+PUBLISHED_PINGS_S = {0.5: 0.00605, 0.9: 0.010, 0.99: 0.0307, 0.999: 0.131}
+"""The quantiles of the round trip to an idle Pi Zero W on Wi-Fi without power saving.
+
+They are from the worse of two hours in https://github.com/raspberrypi/linux/issues/7533 (comment of
+2026-08-14). The last value is the longest of that hour's 718 pings.
+"""
+
+STALL_S = 0.2
 
 
 class Link(NamedTuple):
-    """The channel that the devices of an edge share. Edges reach the cloud without a limit."""
+    """The channel that the devices of an edge share. Edges reach the cloud without a limit.
+
+    Attributes:
+        rate_bps: the bits per second of IP packets, in both directions together.
+        round_trip_s: the round trip without jitter and stalls.
+        has_jitter: whether round trips exceed `round_trip_s` as often and as far as
+            `PUBLISHED_PINGS_S` exceed their median.
+        stall_share: the share of the transmissions that arrive another `STALL_S` later.
+    """
 
     rate_bps: float
     round_trip_s: float
+    has_jitter: bool = False
+    stall_share: float = 0.0
 
 
-LINKS = {"wifi": Link(20e6, 0.01), "cable": Link(900e6, 0.001), "slow": Link(2e6, 0.04)}
+LINKS = {
+    "calm": Link(20e6, 0.01),
+    "noisy": Link(20e6, 0.01, has_jitter=True),
+    "stalling": Link(20e6, 0.01, has_jitter=True, stall_share=0.02),
+    "cable": Link(900e6, 0.001),
+}
 
 
 class Cell(NamedTuple):
-    """Keys of `SPLITS`, `FLEETS` and `LINKS`."""
+    """The conditions of a run.
 
-    split: str
+    Attributes:
+        fleet: a key of `FLEETS`.
+        link: a key of `LINKS`.
+        parent: the machine that the devices talk to, which is an edge or Flower's server. A
+            `laptop` is as fast as this machine, and a `pi` as slow as `PI_GRADIENT_S` says.
+    """
+
     fleet: str
-    link: str = "wifi"
+    link: str
+    parent: str = "laptop"
 
     @property
     def name(self) -> str:
@@ -77,12 +100,19 @@ class Cell(NamedTuple):
     @property
     def title(self) -> str:
         """The cell's heading in tables and charts."""
-        return f"{SPLIT_TITLES[self.split]}, {self.fleet} devices"
+        title = f"{self.fleet} devices, {self.link} link"
+        if self.parent == "pi":
+            title += ", edges on Pis"
+        return title
 
     @property
     def usual_gradient_s(self) -> tuple[float, ...]:
-        """The seconds for a gradient of `USUAL_BATCH` samples, for each of `DEVICES`."""
+        """The mean seconds for a gradient of `USUAL_BATCH` samples, for each of `DEVICES`."""
         return FLEETS[self.fleet] * len(EDGES)
+
+
+HEADLINE_CELL = Cell("mixed", "noisy")
+"""The conditions of the README's claim and chart."""
 
 
 def compute_gradient_s(usual_s: float, batch: int) -> float:

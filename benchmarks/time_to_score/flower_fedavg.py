@@ -30,7 +30,7 @@ class LocalStepsClient(NumPyClient):
         self._schedule = make_lr_schedule(config)
         self._steps = recipe.local_steps[DEVICES.index(name)]
         self._trainer = trainer
-        trainer.batch_size = min(recipe.batches[DEVICES.index(name)], trainer.examples)
+        trainer.batch_size = min(recipe.batch_sizes[DEVICES.index(name)], trainer.examples)
         self._weights = torch.from_numpy(trainer.model.weights)
         self._optimizer: torch.optim.Optimizer
         if recipe.optimizer == "adam":
@@ -52,7 +52,7 @@ class LocalStepsClient(NumPyClient):
             self._trainer.compute_gradient(draws)
             self._weights.grad = torch.from_numpy(model.gradient)
             self._optimizer.step()
-        return [model.weights], self._trainer.examples, {}
+        return [model.weights], self._trainer.examples, {"name": self._name}
 
 
 class ObservedFedAvg(FedAvgM):
@@ -87,6 +87,11 @@ class ObservedFedAvg(FedAvgM):
         self._on_model(0, self._initial)
         nothing = ndarrays_to_parameters([])
         return [(client, FitIns(nothing, request.config)) for client, request in requests]
+
+    def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
+        # In the order of arrival, the sum would be rounded differently in each run.
+        in_order = sorted(results, key=lambda result: result[1].metrics["name"])
+        return super().aggregate_fit(server_round, in_order, failures)
 
     def _show_model(self, round_: int, arrays: NDArrays, _: object) -> None:
         if round_:

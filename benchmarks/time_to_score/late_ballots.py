@@ -17,7 +17,6 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
-import yaml
 from torch import nn
 
 import hierfl
@@ -29,19 +28,18 @@ from benchmarks.time_to_score.conditions import (
     FLEETS,
     LATE_QUORUM,
     LINKS,
+    PARTITION,
     SEEDS,
-    SPLITS,
     TARGET_ACCURACY,
     USUAL_BATCH,
 )
-from benchmarks.time_to_score.curves import Curve
-from benchmarks.time_to_score.report import format_times
+from benchmarks.time_to_score.curves import Curve, format_times
 from hierfl.experiments.table_formats import format_markdown_table
 
 MODULE = "benchmarks.time_to_score.late_ballots"
 
 PARTITIONS = {
-    "dir": yaml.safe_load(SPLITS["dir"]),
+    "dir": PARTITION,
     "rare": {"kind": "function", "function": f"{MODULE}:give_two_classes_to_slowest"},
 }
 
@@ -98,7 +96,7 @@ def make_batch_norm_cnn() -> nn.Module:
 
 def make_topology(case: Case, rounds: int, seed: int, is_held_out: bool) -> dict[str, Any]:
     """Return the keys of a run in simulated time; a quorum of 1 waits for all devices."""
-    link = LINKS["wifi"]
+    link = LINKS["calm"]
     rate = f"{link.rate_bps / 1e6:g}mbit"
     speeds = zip(DEVICES, FLEETS[case.fleet] * len(EDGES), strict=True)
     return {
@@ -126,7 +124,7 @@ def measure_curve(case: Case, rounds: int, seed: int, is_held_out: bool, out: Pa
     result = load_or_measure(
         out / ("held-out" if is_held_out else "test") / f"{name}.json", measure
     )
-    return Curve(result["wall_s"], [0] * rounds, result["accuracy"], is_real=False)
+    return Curve(result["wall_s"], [0] * rounds, result["accuracy"])
 
 
 def measure_case(name: str, is_held_out: bool, out: Path) -> list[list[str]]:

@@ -13,11 +13,12 @@ from statistics import fmean
 import numpy as np
 
 from benchmarks._stored_results import Result
-from benchmarks.time_to_score.conditions import DEVICES, EDGES, LINKS, Cell
-from benchmarks.time_to_score.links import open_channels
+from benchmarks.time_to_score.conditions import DEVICES, EDGES, PI_GRADIENT_S, Cell
+from benchmarks.time_to_score.links import open_wires
 from benchmarks.time_to_score.node import RUN_FILE
 from benchmarks.time_to_score.recipes import FLOWER, Recipe, make_config
-from hierfl.config import CLOUD, Config, load_config
+from benchmarks.time_to_score.shelf import Shelf
+from hierfl.config import CLOUD, Config
 from hierfl.deploy.launcher.local import build_node_command, run_local
 from hierfl.errors import RunFailed
 from hierfl.file_names import RunFiles
@@ -56,22 +57,19 @@ class RealRunner:
         self._processes = processes
         self.folder = folder
 
-    def run_on_time(
-        self, recipe: Recipe, cell: Cell, seed: int, last_round: int, sets: Sequence[str] = ()
-    ) -> Result:
+    def run_on_time(self, recipe: Recipe, cell: Cell, seed: int, last_round: int) -> Result:
         """Run a recipe, and repeat the run if this machine has not kept the fixed times.
 
-        `sets` has further keys of the topology, as for `--set`.
-
         Returns:
-            `seconds` and `ip_bytes` (of a device) after each round, how late devices and links
-            were, the machine's `load`, and the number of the `attempt`.
+            `seconds` and `ip_bytes` (of a device) after each round; the `gradients_s` and
+            `other_work_s` of each device's training thread; the `slowdown` of a Pi; how late
+            devices and links were; the machine's `load`; and the number of the `attempt`.
 
         Raises:
             RunFailed: if a node fails, or if no attempt is valid.
         """
         for attempt in range(1, ATTEMPTS + 1):
-            result = self._run(recipe, cell, seed, last_round, sets)
+            result = self._run(recipe, cell, seed, last_round)
             late = f"gradients {result['device_lateness']:.1%}, "
             late += f"links {1000 * result['link_lateness_s']:.2f} ms late"
             print(f"{recipe.algorithm} on {cell.name}, seed {seed}: {late}", file=sys.stderr)
@@ -87,41 +85,34 @@ class RealRunner:
         with np.load(self.folder / f"model-{round_}.npz") as saved:
             return np.array(saved["weights"])
 
-    def read_advised_batches(self) -> list[int]:
-        """Return the batch of each of `DEVICES` in the line that the latest run has advised."""
-        summary = json.loads((self.folder / RunFiles.SUMMARY).read_bytes())
-        if "batch_advice" not in summary:
-            raise RunFailed(f"the run in {self.folder} advises no batch sizes")
-        line = f"algorithm.batch_size={json.dumps(summary['batch_advice']['batch_size'])}"
-        advised = load_config(self.folder / RunFiles.CONFIG, [line]).algorithm
-        return [advised.batch_size_of(name) for name in DEVICES]
-
-    def _run(
-        self, recipe: Recipe, cell: Cell, seed: int, last_round: int, sets: Sequence[str]
-    ) -> Result:
+    def _run(self, recipe: Recipe, cell: Cell, seed: int, last_round: int) -> Result:
         shutil.rmtree(self.folder, ignore_errors=True)
         self.folder.mkdir(parents=True)
-        run = {"recipe": recipe, "cell": cell, "last_round": last_round}
+        run = {"recipe": recipe, "cell": cell, "seed": seed, "last_round": last_round}
         (self.folder / RUN_FILE).write_text(json.dumps(run))
+        is_flower = recipe.algorithm == FLOWER
         with PortReservations() as ports:
             keys = [f"{CLOUD}.address", *(f"edges.{edge}.address" for edge in EDGES)]
             addresses = [f"{key}={ports.reserve_port(key, '127.0.0.1:0')}" for key in keys]
-            config = make_config(recipe, cell.split, seed, [*sets, *addresses])
+            config = make_config(recipe, seed, addresses)
             (self.folder / RunFiles.CONFIG).write_text(config.to_yaml())
-            is_flower = recipe.algorithm == FLOWER
-            parents = [config.address_of(CLOUD if is_flower else edge) for edge in EDGES]
-            with open_channels(LINKS[cell.link], parents) as (proxies, channels):
+            shelf = Shelf(config, cell, self.folder, has_edges=not is_flower)
+            with open_wires(shelf.wires) as proxies:
                 run_nodes = self._run_flower if is_flower else self._run_hierfl
-                run_nodes(config, dict(zip(EDGES, proxies, strict=True)))
+                run_nodes(config, dict(zip(DEVICES, proxies, strict=True)))
         start, *ends = map(self._read_model_time, range(last_round + 1))
+        channels = shelf.channels.values()
         sent = np.array([row for channel in channels for row in channel.transmissions])
         sent = sent[sent[:, 0] > start]
-        gradients = [np.loadtxt(self.folder / f"{name}.gradients") for name in DEVICES]
-        fixed_s, late_s = np.concatenate(gradients).sum(axis=0)
+        devices = [shelf.machines[name] for name in DEVICES]
+        gradients_s = [device.training_core.counted.gradients_s for device in devices]
         return {
             "seconds": [end - start for end in ends],
             "ip_bytes": [sent[sent[:, 0] <= end, 1].sum() / len(DEVICES) for end in ends],
-            "device_lateness": late_s / fixed_s,
+            "gradients_s": gradients_s,
+            "other_work_s": [device.training_core.other_training_s for device in devices],
+            "slowdown": shelf.find_slowdown(PI_GRADIENT_S),
+            "device_lateness": sum(device.late_s for device in devices) / sum(gradients_s),
             "link_lateness_s": fmean(late for channel in channels for late in channel.late_s),
             "load": os.getloadavg()[0],
         }
@@ -135,7 +126,7 @@ class RealRunner:
             command = build_node_command(role, name, sets, self.folder)
             if role == "device":
                 edge = config.tree.parent_of(name)
-                command += ["--set", f"edges.{edge}.address={proxies[edge]}"]
+                command += ["--set", f"edges.{edge}.address={proxies[name]}"]
             return [*NODE_COMMAND, str(self.folder), role, name, *command]
 
         run_local(config, out=self.folder, processes=self._processes, build=build, quiet=True)
@@ -145,7 +136,7 @@ class RealRunner:
             role = config.tree.roles[name]
             command = [*NODE_COMMAND, str(self.folder), role, name, config.cloud.address]
             if role == "device":
-                command.append(proxies[config.tree.parent_of(name)])
+                command.append(proxies[name])
             log = self.folder / RunFiles.LOGS / f"{name}.log"
             self._processes.start(ProcessSpec(role, name, command, log))
         while self._processes.running:

@@ -2,115 +2,57 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
-from collections.abc import Iterable
+import math
+from enum import Enum
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
 from benchmarks._stored_results import Result, load_or_measure
-from benchmarks.time_to_score.clock import count_rounds_until, simulate_rounds
-from benchmarks.time_to_score.conditions import (
-    FIXED_TIME_S,
-    LATE_QUORUM,
-    TARGET_ACCURACY,
-    TIME_LIMIT_S,
-    Cell,
-)
+from benchmarks.time_to_score.conditions import HEADLINE_CELL, LATE_QUORUM, TARGET_ACCURACY, Cell
 from benchmarks.time_to_score.curves import Curve
 from benchmarks.time_to_score.real_runs import RealRunner
-from benchmarks.time_to_score.recipes import FLOWER, Recipe
-from benchmarks.time_to_score.search import FIRST_CELL, FIRST_SETTINGS, make_recipe, tune
+from benchmarks.time_to_score.recipes import LION, Recipe
 from benchmarks.time_to_score.training import load_scorer, train_recipe
+from benchmarks.time_to_score.tuning import Tuner
+from hierfl.errors import RunFailed
 
-MIXED_CELL = Cell("dir", "mixed")
-UNTUNED_CELL = Cell("dir_all", "equal")
-"""It has no search of its own, and takes the recipes of `FIRST_CELL`."""
-
-ADVICE_ROUNDS = 8
-CLOCK_CHECK_ROUNDS = 3
-FEDAVG_SPARE_ROUNDS = 4
+LATE_ROUNDS = 24
+"""A run with late ballots that is not good by then counts as a miss; scoring is off the clock."""
 
 
-class Method(NamedTuple):
-    """An algorithm with `defaults`, `advised batches`, `late ballots`, or `tuned`."""
+class Method(Enum):
+    """What is trained; the value is its heading in tables and charts."""
 
-    algorithm: str
-    variant: str
-
-    @property
-    def name(self) -> str:
-        """The row's heading."""
-        return f"{self.algorithm}, {self.variant}"
+    FEDAVG = "Flower's FedAvg, tuned"
+    WAITING = "ef-lion, waits for all"
+    LATE = "ef-lion, late ballots"
 
 
-BASELINES = (Method(FLOWER, "tuned"), Method("hier-fedavg", "tuned"))
-LION = Method("ef-lion", "defaults")
-ADVISED_LION = Method("ef-lion", "advised batches")
-LATE_LION = Method("ef-lion", "late ballots")
-TUNED_LION = Method("ef-lion", "tuned")
-TUNED_EF_FEDAVG = Method("ef-fedavg", "tuned")
-SIGNSGD = Method("hier-signsgd", "defaults")
-OTHER_DEFAULTS = (Method("ef-fedavg", "defaults"), SIGNSGD)
-TUNED_SIGNSGD = Method("hier-signsgd", "tuned")
-COMPARED_METHODS = (*BASELINES, LION, TUNED_LION, TUNED_EF_FEDAVG, *OTHER_DEFAULTS)
-
-HEADLINE_METHODS = (BASELINES[0], LION, LATE_LION)
-HEADLINE_CELLS = (FIRST_CELL, MIXED_CELL)
-"""The manual states the ratios of these methods in these cells first."""
+MAIN_METHODS = (Method.FEDAVG, Method.WAITING, Method.LATE)
+OTHER_METHODS = (Method.FEDAVG, Method.LATE)
 
 METHODS_BY_CELL = {
-    FIRST_CELL: (*COMPARED_METHODS, LATE_LION, TUNED_SIGNSGD),
-    MIXED_CELL: (*COMPARED_METHODS, LATE_LION, ADVISED_LION),
-    Cell("iid", "equal"): (*BASELINES, LION, *OTHER_DEFAULTS),
-    Cell("iid", "mixed"): (*BASELINES, LION, ADVISED_LION),
-    UNTUNED_CELL: (BASELINES[0], LION),
-    Cell("dir", "equal", "cable"): (*BASELINES, LION, *OTHER_DEFAULTS),
-    Cell("dir", "equal", "slow"): (*BASELINES, LION, *OTHER_DEFAULTS),
+    HEADLINE_CELL: MAIN_METHODS,
+    Cell("mixed", "calm"): MAIN_METHODS,
+    Cell("equal", "noisy"): MAIN_METHODS,
+    Cell("equal", "calm"): MAIN_METHODS,
+    HEADLINE_CELL._replace(link="stalling"): OTHER_METHODS,
+    HEADLINE_CELL._replace(parent="pi"): OTHER_METHODS,
+    HEADLINE_CELL._replace(link="cable"): OTHER_METHODS,
 }
-"""The cells in the order of their importance. All methods in all cells would take hours."""
-
-REAL_LINK = "wifi"
-"""The cells with this link run with real processes, and the others in simulated time."""
+"""The main table's cells, and then those that differ from the headline in one condition."""
 
 
-class MethodInCell(NamedTuple):
-    """A row of the tables."""
+class Row(NamedTuple):
+    """A method in a cell."""
 
     method: Method
     cell: Cell
 
-    @property
-    def is_real(self) -> bool:
-        """Whether the row runs with real processes."""
-        return self.cell.link == REAL_LINK
 
-    @property
-    def is_headline(self) -> bool:
-        """Whether the row is a part of the ratios that the manual states first."""
-        return self.method in HEADLINE_METHODS and self.cell in HEADLINE_CELLS
-
-
-ROWS = [
-    MethodInCell(method, cell) for cell, methods in METHODS_BY_CELL.items() for method in methods
-]
-
-
-def list_searches(cell: Cell, methods: Iterable[Method]) -> list[str]:
-    """Return the algorithms of those methods that are tuned for a cell."""
-    if cell == UNTUNED_CELL:
-        return []
-    return [method.algorithm for method in methods if method.variant == "tuned"]
-
-
-def make_default_recipe(algorithm: str) -> Recipe:
-    """Return a recipe that has hierfl's defaults."""
-    if algorithm == "ef-fedavg":
-        steps = (5,) * len(Recipe(algorithm).local_steps)
-        return Recipe(algorithm, local_steps=steps, optimizer="sgd", momentum=0.5)
-    return Recipe(algorithm)
+ROWS = [Row(method, cell) for cell, methods in METHODS_BY_CELL.items() for method in methods]
 
 
 class Study:
@@ -119,168 +61,87 @@ class Study:
     def __init__(self, out: Path, runner: RealRunner | None = None) -> None:
         self._out = out
         self._runner = runner
+        self.tuner = Tuner(out, runner)
 
-    def choose_recipe(self, method: Method, cell: Cell) -> Recipe:
-        """Return a method's recipe for all seeds."""
-        if method.variant == "tuned":
-            cell = FIRST_CELL if cell == UNTUNED_CELL else cell
-            return make_recipe(tune(method.algorithm, cell, self._out).best, cell)
-        recipe = make_default_recipe(method.algorithm)
-        if method == LATE_LION:
-            return recipe._replace(quorum=LATE_QUORUM)
-        if method == ADVISED_LION:
-            return recipe._replace(batches=tuple(self.measure_advice()["batches"]))
-        return recipe
+    def choose_recipe(self, row: Row) -> Recipe:
+        """Return a row's recipe for all seeds: FedAvg is tuned in each cell, `ef-lion` in none."""
+        if row.method == Method.FEDAVG:
+            return self.tuner.find_best_recipe(row.cell)
+        if row.method == Method.LATE:
+            return Recipe(LION, quorum=LATE_QUORUM)
+        return Recipe(LION)
 
-    def measure_advice(self) -> Result:
-        """Return the `batches` that a short real run on the mixed fleet advises."""
+    def measure_learning(self, recipe: Recipe, seed: int) -> Result:
+        """Return the test `accuracy` after each round of a training without a network."""
 
         def measure() -> Result:
-            assert self._runner is not None
-            recipe = Recipe(LION.algorithm, rounds=ADVICE_ROUNDS)
-            # Without this key, the run would advise late ballots instead.
-            sets = ["quorum.wait_for_slow_devices=true"]
-            self._runner.run_on_time(recipe, MIXED_CELL, 0, ADVICE_ROUNDS, sets)
-            return {"batches": self._runner.read_advised_batches()}
+            accuracy = []
 
-        return load_or_measure(self._out / "advice.json", measure)
-
-    def check_clock(self, algorithm: str, link: str) -> float:
-        """Return the simulated time of a few rounds, divided by their real time."""
-        cell = FIRST_CELL._replace(link=link)
-        recipe = make_recipe(FIRST_SETTINGS[algorithm], cell)._replace(rounds=CLOCK_CHECK_ROUNDS)
-
-        def measure() -> Result:
-            assert self._runner is not None
-            return self._runner.run_on_time(recipe, cell, 0, recipe.rounds)
-
-        real = load_or_measure(self._out / "clock" / f"{algorithm}-{link}.json", measure)
-        return float(simulate_rounds(recipe, cell, recipe.rounds).seconds / real["seconds"][-1])
-
-    def measure_learning(self, recipe: Recipe, split: str, seed: int) -> Result:
-        """Return the scored `rounds` of a run, and the test `accuracy` after them."""
-        scores = _TestScores(seed)
-        cells = [cell for cell in METHODS_BY_CELL if cell.split == split]
-        fastest = min(cells, key=lambda cell: simulate_rounds(recipe, cell, recipe.rounds))
-
-        def measure() -> Result:
-            def add_model(round_: int, weights: np.ndarray) -> bool:
-                scores.add_model(round_, weights)
-                return _find_last_needed_round(recipe, fastest, scores.result) < recipe.rounds
-
-            train_recipe(recipe, split, seed, add_model)
-            return scores.result
-
-        return load_or_measure(self._locate_learning(recipe, split, seed), measure)
-
-    def measure_real_run(self, recipe: Recipe, cell: Cell, seed: int) -> Result:
-        """Return the result of `RealRunner.run_on_time`, with the scores of the run's models.
-
-        The run ends at `TIME_LIMIT_S`, or earlier if the same training without a network shows that
-        it may. With late ballots there is no such training, so the run has all its rounds.
-        """
-        learning = None
-        if not recipe.counts_late_ballots:
-            learning = self.measure_learning(recipe, cell.split, seed)
-
-        def run_until(last_round: int) -> Result:
-            assert self._runner is not None
-            result = self._runner.run_on_time(recipe, cell, seed, last_round)
-            scores = _TestScores(seed, learning)
-            for round_ in range(1, last_round + 1):
-                scores.add_model(round_, self._runner.load_model(round_))
-            return result | scores.result | {"recipe": recipe.describe()}
-
-        def measure() -> Result:
-            if learning is None:
-                return run_until(recipe.rounds)
-            needed_round = _find_last_needed_round(recipe, cell, learning)
-            if recipe.is_fedavg:  # other rounding can move the target by a few rounds
-                needed_round += FEDAVG_SPARE_ROUNDS
-            limit_round = count_rounds_until(recipe, cell, TIME_LIMIT_S)
-            result = run_until(min(needed_round, limit_round))
-            if max(result["accuracy"]) < TARGET_ACCURACY and needed_round < limit_round:
-                return run_until(limit_round)
-            return result
-
-        return load_or_measure(self._locate_real_run(recipe, cell, seed), measure)
-
-    def measure_final_accuracy(self, recipe: Recipe, cell: Cell, seed: int) -> float:
-        """Return the test accuracy after all of a recipe's rounds."""
-        if recipe.counts_late_ballots:
-            return float(self.measure_real_run(recipe, cell, seed)["accuracy"][-1])
-
-        def measure() -> Result:
-            scores = _TestScores(seed)
-
-            def add_last_model(round_: int, weights: np.ndarray) -> bool:
-                if round_ == recipe.rounds:
-                    scores.add_model(round_, weights)
+            def score_model(round_: int, weights: np.ndarray) -> bool:
+                if round_:
+                    accuracy.append(load_scorer(seed, is_test=True).compute_accuracy(weights))
                 return False
 
-            train_recipe(recipe, cell.split, seed, add_last_model)
-            return scores.result
+            train_recipe(recipe, seed, score_model)
+            return {"accuracy": accuracy}
 
-        file = self._out / "final" / cell.split / f"{recipe.name}-seed-{seed}.json"
-        return float(load_or_measure(file, measure)["accuracy"][-1])
+        return load_or_measure(self._out / "learning" / f"{recipe.name}-seed-{seed}.json", measure)
 
-    def load_real_run(self, recipe: Recipe, cell: Cell, seed: int) -> Result | None:
-        """Return the result of `measure_real_run`, or None if there is none."""
-        file = self._locate_real_run(recipe, cell, seed)
-        return dict(json.loads(file.read_bytes())) if file.exists() else None
+    def measure_real_run(self, row: Row, seed: int) -> Result:
+        """Return the result of `RealRunner.run_on_time`, with the `accuracy` of each round's model.
 
-    def measure_curve(self, recipe: Recipe, cell: Cell, seed: int) -> Curve:
-        """Return the curve of the real run if there is one, and otherwise a simulated curve."""
-        if real := self.load_real_run(recipe, cell, seed):
-            seconds = [real["seconds"][round_ - 1] for round_ in real["rounds"]]
-            ip_bytes = [real["ip_bytes"][round_ - 1] for round_ in real["rounds"]]
-            return Curve(seconds, ip_bytes, real["accuracy"], is_real=True)
-        return self.simulate_curve(recipe, cell, seed)
+        Without late ballots, a run learns the same as `measure_learning`, so it ends at the round
+        that reaches the target. With them, it ends after `LATE_ROUNDS`. For the chart, FedAvg and
+        late ballots have all their rounds in `HEADLINE_CELL`.
 
-    def simulate_curve(self, recipe: Recipe, cell: Cell, seed: int) -> Curve:
-        """Return the curve of the training without a network, in simulated time."""
-        learning = self.measure_learning(recipe, cell.split, seed)
-        costs = [simulate_rounds(recipe, cell, round_) for round_ in learning["rounds"]]
-        seconds = [cost.seconds for cost in costs]
-        return Curve(seconds, [cost.ip_bytes for cost in costs], learning["accuracy"], False)
+        Raises:
+            RunFailed: if a run without late ballots ends in another model than expected.
+        """
+        recipe = self.choose_recipe(row)
 
-    def _locate_learning(self, recipe: Recipe, split: str, seed: int) -> Path:
-        return self._out / "learning" / split / f"{recipe.name}-seed-{seed}.json"
+        def score_round(round_: int) -> float:
+            assert self._runner is not None
+            return load_scorer(seed, is_test=True).compute_accuracy(self._runner.load_model(round_))
 
-    def _locate_real_run(self, recipe: Recipe, cell: Cell, seed: int) -> Path:
-        return self._out / "real" / cell.name / recipe.algorithm / f"{recipe.name}-seed-{seed}.json"
+        def measure() -> Result:
+            assert self._runner is not None
+            if recipe.counts_late_ballots:
+                rounds = recipe.rounds if row.cell == HEADLINE_CELL else LATE_ROUNDS
+                result = self._runner.run_on_time(recipe, row.cell, seed, rounds)
+                return result | {"accuracy": [*map(score_round, range(1, rounds + 1))]}
+            accuracy = self.measure_learning(recipe, seed)["accuracy"]
+            if row != Row(Method.FEDAVG, HEADLINE_CELL):
+                accuracy = _cut_after_target(accuracy)
+            result = self._runner.run_on_time(recipe, row.cell, seed, len(accuracy))
+            if score_round(len(accuracy)) != accuracy[-1]:
+                raise RunFailed(f"the run in {self._runner.folder} has learnt something else")
+            return result | {"accuracy": accuracy}
+
+        file = self._out / "real" / row.cell.name / f"{recipe.name}-seed-{seed}.json"
+        return load_or_measure(file, measure)
+
+    def measure_curve(self, row: Row, seed: int) -> Curve:
+        """Return the curve of a real run."""
+        run = self.measure_real_run(row, seed)
+        return Curve(run["seconds"], run["ip_bytes"], run["accuracy"])
+
+    def measure_final_accuracy(self, row: Row, seed: int) -> float:
+        """Return the test accuracy after all rounds; NaN if late ballots were stopped earlier."""
+        recipe = self.choose_recipe(row)
+        if not recipe.counts_late_ballots:
+            return float(self.measure_learning(recipe, seed)["accuracy"][-1])
+        if row.cell == HEADLINE_CELL:
+            return float(self.measure_real_run(row, seed)["accuracy"][-1])
+        return math.nan
 
 
-class _TestScores:
-    """Collects the test accuracy after each round, and the hash of each model.
+def _cut_after_target(accuracy: list[float]) -> list[float]:
+    """Return the scores until the first that reaches the target, or else all.
 
-    A model that the result `earlier` has too, bit for bit, is not scored again.
+    >>> _cut_after_target([0.7, 0.9, 0.8]), _cut_after_target([0.7, 0.8])
+    ([0.7, 0.9], [0.7, 0.8])
     """
-
-    def __init__(self, seed: int, earlier: Result | None = None) -> None:
-        self._seed = seed
-        self._accuracy_by_hash: dict[str, float] = {}
-        if earlier is not None:
-            self._accuracy_by_hash.update(zip(earlier["hashes"], earlier["accuracy"], strict=True))
-        self.result: Result = {"rounds": [], "hashes": [], "accuracy": []}
-
-    def add_model(self, round_: int, weights: np.ndarray) -> None:
-        if round_ == 0:
-            return
-        model_hash = hashlib.sha256(weights.tobytes()).hexdigest()
-        accuracy = self._accuracy_by_hash.get(model_hash)
-        if accuracy is None:
-            accuracy = load_scorer(self._seed, is_test=True).compute_accuracy(weights)
-        self.result["rounds"].append(round_)
-        self.result["hashes"].append(model_hash)
-        self.result["accuracy"].append(accuracy)
-
-
-def _find_last_needed_round(recipe: Recipe, cell: Cell, learning: Result) -> int:
-    """Return the first round by which a run has reached both the target and the fixed time."""
-    has_reached = False
-    for round_, accuracy in zip(learning["rounds"], learning["accuracy"], strict=True):
-        has_reached |= accuracy >= TARGET_ACCURACY
-        if has_reached and simulate_rounds(recipe, cell, round_).seconds > FIXED_TIME_S:
-            return int(round_)
-    return recipe.rounds
+    for rounds, score in enumerate(accuracy, 1):
+        if score >= TARGET_ACCURACY:
+            return accuracy[:rounds]
+    return accuracy

@@ -16,7 +16,7 @@ from flwr.common import FitIns, ndarrays_to_parameters, parameters_to_ndarrays
 
 from benchmarks.time_to_score.conditions import DEVICES
 from benchmarks.time_to_score.flower_fedavg import LocalStepsClient, ObservedFedAvg
-from benchmarks.time_to_score.recipes import FLOWER, Recipe, make_config
+from benchmarks.time_to_score.recipes import FLOWER, LION, Recipe, make_config
 from hierfl.cloud.training import CloudTraining
 from hierfl.cloud.views.base import View
 from hierfl.config import CLOUD, Config
@@ -36,11 +36,11 @@ class Scorer:
     """Computes the accuracy of weights on a seed's held-out samples, or on the test set."""
 
     def __init__(self, seed: int, is_test: bool) -> None:
-        config = make_config(Recipe("ef-lion"), "iid", seed)
+        config = make_config(Recipe(LION), seed)
         data = load_node_data(config)
         facts = require_facts(data)
         if is_test:
-            whole = make_config(Recipe("ef-lion"), "iid", seed, ["data.validation=0"])
+            whole = make_config(Recipe(LION), seed, ["data.validation=0"])
             data = load_node_data(whole)
         samples = prepare_evaluation_samples(config, data, facts)
         assert samples is not None
@@ -78,13 +78,13 @@ def observe_cloud(on_model: ModelObserver) -> Iterator[None]:
         yield
 
 
-def train_recipe(recipe: Recipe, split: str, seed: int, on_model: ModelObserver) -> None:
-    """Train without a network; Flower's clients and strategy serve for both kinds of FedAvg."""
-    if recipe.is_fedavg:
-        config = make_config(recipe._replace(algorithm=FLOWER), split, seed)
+def train_recipe(recipe: Recipe, seed: int, on_model: ModelObserver) -> None:
+    """Train without a network; without late ballots, this gives the models of a real run."""
+    if recipe.algorithm == FLOWER:
+        config = make_config(recipe, seed)
         train_with_flower(recipe, config, load_node_data(config), on_model)
     else:
-        config = make_config(recipe, split, seed, ["runtime=memory"])
+        config = make_config(recipe, seed, ["runtime=memory"])
         train_with_hierfl(config, load_node_data(config), on_model)
 
 
