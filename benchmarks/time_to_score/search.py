@@ -49,8 +49,8 @@ class Settings(NamedTuple):
     balance: str = "work"
 
 
-FIRST_SETTINGS = Settings(0.4, 64, USUAL_BATCH, 24, "sgd", 0.5)
-"""The best settings on a calm link, if only gradients take time."""
+FIRST_SETTINGS = Settings(0.4, 91, USUAL_BATCH, 32, "sgd", 0.5, "gradients")
+"""The result of a longer search for the mixed devices, which saves each later one some trials."""
 
 Rank = tuple[float, float]
 """The seconds until `TUNING_ACCURACY`, and by how much a run misses it. Lower is better."""
