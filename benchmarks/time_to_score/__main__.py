@@ -2,7 +2,7 @@
 
     sudo chrt --rr 2 .venv/bin/python -m benchmarks.time_to_score [--headline] [--out FOLDER]
 
-1. Echoes check the links, and short real runs measure FedAvg's round in each set of conditions.
+1. Echoes check the links. Short real runs measure this machine's speed, and FedAvg's rounds.
 2. Two workers search FedAvg's settings on held-out samples, without a network.
 3. With three other seeds, the methods run in turn, with a process for each node.
 4. The tables are printed, and time-to-score.png is drawn.
@@ -26,7 +26,7 @@ from pathlib import Path
 
 from benchmarks._stored_results import Result, load_or_measure
 from benchmarks.time_to_score import report
-from benchmarks.time_to_score.conditions import HEADLINE_CELL, LINKS, SEEDS
+from benchmarks.time_to_score.conditions import HEADLINE_CELL, LINKS, PI_GRADIENT_S, SEEDS
 from benchmarks.time_to_score.links import measure_echoes
 from benchmarks.time_to_score.real_runs import RealRunner, start_process_manager
 from benchmarks.time_to_score.recipes import Recipe
@@ -110,7 +110,10 @@ def main() -> None:
     }
     print(report.format_echoes(echoes), end="\n\n", flush=True)
     with start_process_manager() as processes:
-        study = Study(out, RealRunner(processes, out / "latest-run"))
+        runner = RealRunner(processes, out)
+        slowdown = PI_GRADIENT_S / runner.measure_usual_cpu_s()
+        print(f"A Pi is {slowdown:.0f} times slower than this machine.", end="\n\n", flush=True)
+        study = Study(out, runner)
         for row in rows:
             study.tuner.measure_short_run(row.cell)
         train_without_network(rows, out)

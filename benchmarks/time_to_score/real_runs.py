@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import shutil
 import sys
@@ -12,11 +13,11 @@ from statistics import fmean
 
 import numpy as np
 
-from benchmarks._stored_results import Result
-from benchmarks.time_to_score.conditions import DEVICES, EDGES, PI_GRADIENT_S, Cell
+from benchmarks._stored_results import Result, load_or_measure
+from benchmarks.time_to_score.conditions import DEVICES, EDGES, TUNING_SEED, USUAL_BATCH, Cell
 from benchmarks.time_to_score.links import open_wires
 from benchmarks.time_to_score.node import RUN_FILE
-from benchmarks.time_to_score.recipes import FLOWER, Recipe, make_config
+from benchmarks.time_to_score.recipes import FLOWER, LION, Recipe, make_config
 from benchmarks.time_to_score.shelf import Shelf
 from hierfl.config import CLOUD, Config
 from hierfl.deploy.launcher.local import build_node_command, run_local
@@ -32,6 +33,9 @@ MAX_LINK_LATENESS_S = 0.001
 """By how much the deliveries of a valid run may be late on average."""
 
 ATTEMPTS = 6
+
+SPEED_CELL = Cell("equal", "calm")
+SPEED_ROUNDS = 8
 
 NODE_COMMAND = ("-m", "benchmarks.time_to_score.node")
 NODE_MODULES = (
@@ -51,25 +55,43 @@ def start_process_manager() -> ProcessManager:
 
 
 class RealRunner:
-    """Runs one recipe at a time; `folder` has the files of the latest run."""
+    """Runs one recipe at a time.
 
-    def __init__(self, processes: ProcessManager, folder: Path) -> None:
+    Attributes:
+        folder: the folder in `out` with the files of the latest run.
+    """
+
+    def __init__(self, processes: ProcessManager, out: Path) -> None:
         self._processes = processes
-        self.folder = folder
+        self._out = out
+        self.folder = out / "latest-run"
+
+    def measure_usual_cpu_s(self) -> float:
+        """Return this machine's CPU seconds for a gradient of the usual batch, in a real run.
+
+        All runs share this figure, so a device is equally slow for all methods. The gradients of
+        `ef-lion` measure it, since they find the CPU's caches as cold as a message does.
+        """
+
+        def measure() -> Result:
+            recipe = Recipe(LION, batch_sizes=(USUAL_BATCH,) * len(DEVICES))
+            return self._run(recipe, SPEED_CELL, TUNING_SEED, SPEED_ROUNDS, math.inf)
+
+        return float(load_or_measure(self._out / "speed.json", measure)["gradient_cpu_s"])
 
     def run_on_time(self, recipe: Recipe, cell: Cell, seed: int, last_round: int) -> Result:
         """Run a recipe, and repeat the run if this machine has not kept the fixed times.
 
         Returns:
             `seconds` and `ip_bytes` (of a device) after each round; the `gradients_s` and
-            `other_work_s` of each device's training thread; the `slowdown` of a Pi; how late
-            devices and links were; the machine's `load`; and the number of the `attempt`.
+            `other_work_s` of each device's training thread; this machine's `gradient_cpu_s` and
+            `load`; how late devices and links were; and the number of the `attempt`.
 
         Raises:
             RunFailed: if a node fails, or if no attempt is valid.
         """
         for attempt in range(1, ATTEMPTS + 1):
-            result = self._run(recipe, cell, seed, last_round)
+            result = self._run(recipe, cell, seed, last_round, self.measure_usual_cpu_s())
             late = f"gradients {result['device_lateness']:.1%}, "
             late += f"links {1000 * result['link_lateness_s']:.2f} ms late"
             print(f"{recipe.algorithm} on {cell.name}, seed {seed}: {late}", file=sys.stderr)
@@ -85,7 +107,9 @@ class RealRunner:
         with np.load(self.folder / f"model-{round_}.npz") as saved:
             return np.array(saved["weights"])
 
-    def _run(self, recipe: Recipe, cell: Cell, seed: int, last_round: int) -> Result:
+    def _run(
+        self, recipe: Recipe, cell: Cell, seed: int, last_round: int, usual_cpu_s: float
+    ) -> Result:
         shutil.rmtree(self.folder, ignore_errors=True)
         self.folder.mkdir(parents=True)
         run = {"recipe": recipe, "cell": cell, "seed": seed, "last_round": last_round}
@@ -96,7 +120,7 @@ class RealRunner:
             addresses = [f"{key}={ports.reserve_port(key, '127.0.0.1:0')}" for key in keys]
             config = make_config(recipe, seed, addresses)
             (self.folder / RunFiles.CONFIG).write_text(config.to_yaml())
-            shelf = Shelf(config, cell, self.folder, has_edges=not is_flower)
+            shelf = Shelf(config, cell, self.folder, not is_flower, usual_cpu_s)
             with open_wires(shelf.wires) as proxies:
                 run_nodes = self._run_flower if is_flower else self._run_hierfl
                 run_nodes(config, dict(zip(DEVICES, proxies, strict=True)))
@@ -111,7 +135,7 @@ class RealRunner:
             "ip_bytes": [sent[sent[:, 0] <= end, 1].sum() / len(DEVICES) for end in ends],
             "gradients_s": gradients_s,
             "other_work_s": [device.training_core.other_training_s for device in devices],
-            "slowdown": shelf.find_slowdown(PI_GRADIENT_S),
+            "gradient_cpu_s": shelf.measure_gradient_cpu_s(),
             "device_lateness": sum(device.late_s for device in devices) / sum(gradients_s),
             "link_lateness_s": fmean(late for channel in channels for late in channel.late_s),
             "load": os.getloadavg()[0],

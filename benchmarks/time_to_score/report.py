@@ -91,7 +91,7 @@ def format_checks(study: Study, rows: Sequence[Row]) -> str:
         lines.append(
             [
                 f"{row.cell.name}: {row.method.value}",
-                f"{fmean(run['slowdown'] for run in runs):.0f}",
+                f"{1000 * fmean(run['gradient_cpu_s'] for run in runs):.2f}",
                 f"{other_work:.2f}",
                 f"{max(run['device_lateness'] for run in runs):.1%}",
                 f"{1000 * max(run['link_lateness_s'] for run in runs):.2f}",
@@ -99,7 +99,7 @@ def format_checks(study: Study, rows: Sequence[Row]) -> str:
                 clock_error,
             ]
         )
-    header = ["real runs", "a Pi's slowdown", "other work / gradients", "worst: devices late"]
+    header = ["real runs", "a gradient here, ms", "other work / gradients", "worst: devices late"]
     return format_markdown_table([*header, "links late, ms", "repeated", "search's clock"], lines)
 
 

@@ -22,6 +22,8 @@ class Shelf:
         cell: the conditions.
         folder: gets the file of each node's `WorkMeter`.
         has_edges: False if all devices talk to the cloud, which is then Flower's server.
+        usual_cpu_s: this machine's CPU seconds for a gradient of the usual batch. If infinite,
+            only gradients take time.
 
     Attributes:
         channels: the channel of each edge's devices.
@@ -29,7 +31,10 @@ class Shelf:
         wires: the link of each of `DEVICES`.
     """
 
-    def __init__(self, config: Config, cell: Cell, folder: Path, has_edges: bool) -> None:
+    def __init__(
+        self, config: Config, cell: Cell, folder: Path, has_edges: bool, usual_cpu_s: float
+    ) -> None:
+        self._usual_cpu_s = usual_cpu_s
         link = LINKS[cell.link]
         usual_s = dict(zip(DEVICES, cell.usual_gradient_s, strict=True))
         if cell.parent == "pi":
@@ -37,7 +42,7 @@ class Shelf:
         self._meters = {name: WorkMeter(folder, name) for name in usual_s}
         self.machines = {
             name: SlowMachine(
-                meter.read_work, partial(self.find_slowdown, usual_s[name]), name not in DEVICES
+                meter.read_work, partial(self._find_slowdown, usual_s[name]), name not in DEVICES
             )
             for name, meter in self._meters.items()
         }
@@ -51,13 +56,12 @@ class Shelf:
             address = config.address_of(parent)
             self.wires.append(PacedWire(address, link, self.channels[edge], draws, ends))
 
-    def find_slowdown(self, usual_s: float) -> float:
-        """Return how many times slower than this machine one is whose gradient takes `usual_s`.
+    def measure_gradient_cpu_s(self) -> float:
+        """Return this machine's CPU seconds for the devices' latest gradients."""
+        return fmean(self._meters[name].gradient_cpu_s for name in DEVICES)
 
-        The devices' gradients show this machine's speed. Until the first one, the factor is 0, so
-        that the nodes start at full speed.
-        """
-        known_cpu_s = [meter.usual_cpu_s for meter in self._meters.values() if meter.usual_cpu_s]
-        if not known_cpu_s:
+    def _find_slowdown(self, usual_s: float) -> float:
+        # Until the first gradient, the nodes import modules and load data, which is off the clock.
+        if not any(meter.gradient_cpu_s for meter in self._meters.values()):
             return 0.0
-        return usual_s / fmean(known_cpu_s)
+        return usual_s / self._usual_cpu_s

@@ -38,7 +38,7 @@ CLOCK_DELAY_S = 0.001
 Linux adds the time of another process's running thread only at a tick, or when the thread stops.
 """
 
-RECENT_GRADIENTS = 15
+RECENT_GRADIENTS = 100
 """The number of a device's latest gradients whose median shows this machine's speed."""
 
 
@@ -52,7 +52,7 @@ class Work(NamedTuple):
 class WorkMeter:
     """A few numbers in a mapped file, which one thread of a node writes, and the proxy reads."""
 
-    _PROCESS, _THREAD, _SKIPPED_CPU_S, _GRADIENTS_S, _USUAL_CPU_S = _FIELDS = range(5)
+    _PROCESS, _THREAD, _SKIPPED_CPU_S, _GRADIENTS_S, _GRADIENT_CPU_S = _FIELDS = range(5)
 
     def __init__(self, folder: Path, name: str) -> None:
         with (folder / f"{name}.work").open("a+b") as file:
@@ -60,9 +60,9 @@ class WorkMeter:
             self._numbers = memoryview(mmap.mmap(file.fileno(), 0)).cast("d")
 
     @property
-    def usual_cpu_s(self) -> float:
-        """This machine's CPU seconds for a gradient of the usual batch; 0 before the first."""
-        return self._numbers[self._USUAL_CPU_S]
+    def gradient_cpu_s(self) -> float:
+        """This machine's CPU seconds for one of the latest gradients; 0 before the first."""
+        return self._numbers[self._GRADIENT_CPU_S]
 
     def attach_process(self) -> None:
         """Say that this process is the node."""
@@ -80,10 +80,10 @@ class WorkMeter:
         finally:
             self._numbers[self._SKIPPED_CPU_S] += time.thread_time() - start
 
-    def add_gradient(self, seconds: float, usual_cpu_s: float) -> None:
+    def add_gradient(self, seconds: float, gradient_cpu_s: float) -> None:
         """Count a gradient's time on the slow machine, and note this machine's speed."""
         self._numbers[self._GRADIENTS_S] += seconds
-        self._numbers[self._USUAL_CPU_S] = usual_cpu_s
+        self._numbers[self._GRADIENT_CPU_S] = gradient_cpu_s
 
     def read_work(self) -> dict[int, Work]:
         """Return the work so far of each of the node's threads that has not ended, by its id."""
@@ -131,11 +131,10 @@ def meter_gradients(usual_s: float, draws: np.random.Generator, meter: WorkMeter
         with meter.skip_work(), shift_priority(-1):
             start_cpu_s = time.thread_time()
             loss = compute_gradient(trainer, generator)
-            cpu_s = time.thread_time() - start_cpu_s + prefetch_cpu_s
+            recent_cpu_s.append(time.thread_time() - start_cpu_s + prefetch_cpu_s)
             prefetch_cpu_s = 0.0
-            batch_factor = compute_gradient_s(1.0, trainer.batch_size)
-            recent_cpu_s.append(cpu_s / batch_factor)
-            meter.add_gradient(usual_s * batch_factor * draw_variation(draws), median(recent_cpu_s))
+            seconds = compute_gradient_s(usual_s, trainer.batch_size) * draw_variation(draws)
+            meter.add_gradient(seconds, median(recent_cpu_s))
         return loss
 
     with (

@@ -127,12 +127,12 @@ def test_the_meter_has_a_threads_own_clock_without_the_skipped_work(tmp_path):
     with node.skip_work():
         while time.thread_time() < before + 0.1:
             pass
-    node.add_gradient(0.05, usual_cpu_s=0.002)
+    node.add_gradient(0.05, gradient_cpu_s=0.002)
     skipped_at_most = time.thread_time() - before
     work = proxy.read_work()[threading.get_native_id()]
     assert before <= work.other_cpu_s + 1e-6 <= time.thread_time() - 0.09
     assert work.other_cpu_s + skipped_at_most >= before + 0.1
-    assert (work.gradients_s, proxy.usual_cpu_s) == (0.05, 0.002)
+    assert (work.gradients_s, proxy.gradient_cpu_s) == (0.05, 0.002)
 
 
 def test_large_messages_share_the_channel_until_their_end():
@@ -205,7 +205,7 @@ class KnownShelf:
 def test_the_searchs_clock_follows_a_short_real_run(tmp_path):
     tuner = tuning.Tuner(tmp_path, KnownShelf())
     assert tuner.find_other_work() == pytest.approx((2, 0.1))
-    longer = Recipe(FLOWER, batch_sizes=(32,) * 8, local_steps=(24 + 10,) * 8)
+    longer = Recipe(FLOWER, batch_sizes=(32,) * 8, local_steps=(32 + 10,) * 8)
     assert tuner.estimate_round_s(longer, EQUAL) == pytest.approx(3 + 10 * 0.055)
 
 
