@@ -75,7 +75,9 @@ class RealRunner:
 
         def measure() -> Result:
             recipe = Recipe(LION, batch_sizes=(USUAL_BATCH,) * len(DEVICES))
-            return self._run(recipe, SPEED_CELL, TUNING_SEED, SPEED_ROUNDS, math.inf)
+            return self._repeat_until_on_time(
+                recipe, SPEED_CELL, TUNING_SEED, SPEED_ROUNDS, math.inf
+            )
 
         return float(load_or_measure(self._out / "speed.json", measure)["gradient_cpu_s"])
 
@@ -90,8 +92,14 @@ class RealRunner:
         Raises:
             RunFailed: if a node fails, or if no attempt is valid.
         """
+        usual_cpu_s = self.measure_usual_cpu_s()
+        return self._repeat_until_on_time(recipe, cell, seed, last_round, usual_cpu_s)
+
+    def _repeat_until_on_time(
+        self, recipe: Recipe, cell: Cell, seed: int, last_round: int, usual_cpu_s: float
+    ) -> Result:
         for attempt in range(1, ATTEMPTS + 1):
-            result = self._run(recipe, cell, seed, last_round, self.measure_usual_cpu_s())
+            result = self._run(recipe, cell, seed, last_round, usual_cpu_s)
             late = f"gradients {result['device_lateness']:.1%}, "
             late += f"links {1000 * result['link_lateness_s']:.2f} ms late"
             print(f"{recipe.algorithm} on {cell.name}, seed {seed}: {late}", file=sys.stderr)

@@ -67,13 +67,14 @@ def _find_mean_s(study: Study, row: Row) -> float:
 
 
 def format_searches(study: Study, rows: Sequence[Row]) -> str:
-    """Return each search's trials, and the estimated seconds of its best settings."""
+    """Return each search's trials, and the estimated seconds of its finalists."""
     lines = []
     for cell in dict.fromkeys(row.cell for row in rows):
         search = study.tuner.search_settings(cell)
         counts = [str(len(search.ranks)), str(len(search.untried))]
-        lines.append([cell.title, *counts, f"{search.ranks[search.best][0]:.1f}"])
-    best = f"s to {TUNING_ACCURACY:.0%}, held out"
+        finalists = sorted(study.tuner.rank_finalists(cell).values())
+        lines.append([cell.title, *counts, ", ".join(f"{seconds:.1f}" for seconds, _ in finalists)])
+    best = f"finalists' s to {TUNING_ACCURACY:.0%}, held out"
     return format_markdown_table(["FedAvg's search", "trials", "neighbours untried", best], lines)
 
 
@@ -116,7 +117,7 @@ def draw_headline(study: Study, file: Path) -> None:
             label = method.value if seed == SEEDS[0] else None
             panel.plot(curve.seconds, percent, color=colour, linewidth=1, label=label)
     panel.axhline(100 * TARGET_ACCURACY, color="black", linestyle=":")
-    panel.set(title=HEADLINE_CELL.title.capitalize(), xlim=(0, None), ylim=(74, 88))
+    panel.set(title=HEADLINE_CELL.title.capitalize(), xlim=(0, 100), ylim=(74, 88))
     panel.set(xlabel="seconds", ylabel="test accuracy, %")
     panel.legend(loc="lower right")
     figure.savefig(file, dpi=100)

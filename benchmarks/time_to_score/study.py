@@ -21,6 +21,8 @@ from hierfl.errors import RunFailed
 LATE_ROUNDS = 24
 """A run with late ballots that is not good by then counts as a miss; scoring is off the clock."""
 
+CHART_ROUNDS = 6
+
 
 class Method(Enum):
     """What is trained; the value is its heading in tables and charts."""
@@ -91,8 +93,8 @@ class Study:
         """Return the result of `RealRunner.run_on_time`, with the `accuracy` of each round's model.
 
         Without late ballots, a run learns the same as `measure_learning`, so it ends at the round
-        that reaches the target. With them, it ends after `LATE_ROUNDS`. For the chart, FedAvg and
-        late ballots have all their rounds in `HEADLINE_CELL`.
+        that reaches the target. With them, it ends after `LATE_ROUNDS`. In `HEADLINE_CELL`, late
+        ballots have all their rounds, and FedAvg has a few more for the chart.
 
         Raises:
             RunFailed: if a run without late ballots ends in another model than expected.
@@ -110,8 +112,10 @@ class Study:
                 result = self._runner.run_on_time(recipe, row.cell, seed, rounds)
                 return result | {"accuracy": [*map(score_round, range(1, rounds + 1))]}
             accuracy = self.measure_learning(recipe, seed)["accuracy"]
-            if row != Row(Method.FEDAVG, HEADLINE_CELL):
-                accuracy = _cut_after_target(accuracy)
+            rounds = _count_rounds_to_target(accuracy)
+            if row == Row(Method.FEDAVG, HEADLINE_CELL):
+                rounds += CHART_ROUNDS
+            accuracy = accuracy[:rounds]
             result = self._runner.run_on_time(recipe, row.cell, seed, len(accuracy))
             if score_round(len(accuracy)) != accuracy[-1]:
                 raise RunFailed(f"the run in {self._runner.folder} has learnt something else")
@@ -135,13 +139,13 @@ class Study:
         return math.nan
 
 
-def _cut_after_target(accuracy: list[float]) -> list[float]:
-    """Return the scores until the first that reaches the target, or else all.
+def _count_rounds_to_target(accuracy: list[float]) -> int:
+    """Return the first round whose score reaches the target, or else the last round.
 
-    >>> _cut_after_target([0.7, 0.9, 0.8]), _cut_after_target([0.7, 0.8])
-    ([0.7, 0.9], [0.7, 0.8])
+    >>> _count_rounds_to_target([0.7, 0.9, 0.8]), _count_rounds_to_target([0.7, 0.8, 0.8])
+    (2, 3)
     """
-    for rounds, score in enumerate(accuracy, 1):
+    for round_, score in enumerate(accuracy, 1):
         if score >= TARGET_ACCURACY:
-            return accuracy[:rounds]
-    return accuracy
+            return round_
+    return len(accuracy)

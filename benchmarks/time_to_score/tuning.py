@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 
@@ -29,6 +30,9 @@ from benchmarks.time_to_score.search import (
 from benchmarks.time_to_score.training import load_scorer, train_recipe
 
 SHORT_RUN_ROUNDS = 4
+
+FINALISTS = 4
+FINALISTS_SEEDS = (TUNING_SEED, 10, 11)
 
 
 class Tuner:
@@ -68,35 +72,43 @@ class Tuner:
         return measured_s + estimate_round_s(recipe, cell, other) - short_run_s
 
     def find_best_recipe(self, cell: Cell) -> Recipe:
-        """Return the recipe with the best settings of `search_settings`."""
-        best = self.search_settings(cell).best
-        return make_recipe(best, cell, self.find_other_work())
+        """Return the recipe of the finalist that is fastest in the mean of three seeds."""
+        ranks = self.rank_finalists(cell)
+        return make_recipe(min(ranks, key=ranks.__getitem__), cell, self.find_other_work())
+
+    def rank_finalists(self, cell: Cell) -> dict[Settings, Rank]:
+        """Return the mean ranks of the search's best settings, one of which may have been lucky."""
+        first_ranks = self.search_settings(cell).ranks
+        mean_ranks = {}
+        for settings in sorted(first_ranks, key=first_ranks.__getitem__)[:FINALISTS]:
+            ranks = [self._rank_settings(settings, cell, seed) for seed in FINALISTS_SEEDS]
+            seconds, misses = zip(*ranks, strict=True)
+            mean_ranks[settings] = (fmean(seconds), fmean(misses))
+        return mean_ranks
 
     def search_settings(self, cell: Cell) -> SearchResult:
-        """Search the settings for a cell, beginning at those of a similar cell."""
-        other = self.find_other_work()
-
-        def rank(settings: Settings) -> Rank:
-            recipe = make_recipe(settings, cell, other)
-            file = self._out / "trials" / f"{recipe.name}.json"
-            trial = load_or_measure(file, lambda: measure_trial(recipe))
-            if trial["round"] is None:
-                return math.inf, TUNING_ACCURACY - trial["best"]
-            return trial["round"] * self.estimate_round_s(recipe, cell), 0.0
-
+        """Search the settings for a cell with one seed, beginning at those of a similar cell."""
         first = FIRST_SETTINGS
         if cell.link == "cable":  # a round costs little here, so its steps can be few
             first = first._replace(seconds=32, local_steps=12)
         elif cell != (similar := Cell(cell.fleet, HEADLINE_CELL.link)):
             first = self.search_settings(similar).best
-        return descend(first, cell, rank)
+        return descend(first, cell, partial(self._rank_settings, cell=cell, seed=TUNING_SEED))
+
+    def _rank_settings(self, settings: Settings, cell: Cell, seed: int) -> Rank:
+        recipe = make_recipe(settings, cell, self.find_other_work())
+        file = self._out / "trials" / f"{recipe.name}-seed-{seed}.json"
+        trial = load_or_measure(file, partial(measure_trial, recipe, seed))
+        if trial["round"] is None:
+            return math.inf, TUNING_ACCURACY - trial["best"]
+        return trial["round"] * self.estimate_round_s(recipe, cell), 0.0
 
 
 def _make_short_run_recipe(cell: Cell) -> Recipe:
     return make_recipe(FIRST_SETTINGS, cell, OtherWork())
 
 
-def measure_trial(recipe: Recipe) -> Result:
+def measure_trial(recipe: Recipe, seed: int) -> Result:
     """Train until `TUNING_ACCURACY` or the schedule's end.
 
     Returns:
@@ -105,10 +117,10 @@ def measure_trial(recipe: Recipe) -> Result:
     scores: dict[int, float] = {}
 
     def score_model(round_: int, weights: np.ndarray) -> bool:
-        scores[round_] = load_scorer(TUNING_SEED, is_test=False).compute_accuracy(weights)
+        scores[round_] = load_scorer(seed, is_test=False).compute_accuracy(weights)
         return scores[round_] >= TUNING_ACCURACY
 
-    train_recipe(recipe, TUNING_SEED, score_model)
+    train_recipe(recipe, seed, score_model)
     best = max(scores.values(), default=0.0)
     reached = max(scores) if best >= TUNING_ACCURACY else None
     return {"recipe": recipe.describe(), "round": reached, "best": best}

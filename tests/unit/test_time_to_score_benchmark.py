@@ -209,10 +209,24 @@ def test_the_searchs_clock_follows_a_short_real_run(tmp_path):
     assert tuner.estimate_round_s(longer, EQUAL) == pytest.approx(3 + 10 * 0.055)
 
 
+def test_settings_that_are_lucky_with_one_seed_are_not_chosen(tmp_path, monkeypatch):
+    def measure_trial(recipe, seed):
+        if recipe.momentum == 0.5 and recipe.lr == search.FIRST_SETTINGS.lr:
+            return {"round": 20 if seed else 10, "best": 0.9}
+        return {"round": 11 if recipe.momentum == 0.7 else 30, "best": 0.9}
+
+    monkeypatch.setattr(tuning, "measure_trial", measure_trial)
+    monkeypatch.setattr(tuning.Tuner, "estimate_round_s", lambda *arguments: 1.0)
+    monkeypatch.setattr(tuning, "FINALISTS", 100)
+    tuner = tuning.Tuner(tmp_path, KnownShelf())
+    assert tuner.search_settings(EQUAL).best.momentum == 0.5
+    assert tuner.find_best_recipe(EQUAL).momentum == 0.7
+
+
 def test_a_stopped_search_repeats_no_trial(tmp_path, monkeypatch):
     trained = []
 
-    def measure_trial(recipe):
+    def measure_trial(recipe, seed):
         if len(trained) == 2:
             trained.append(None)
             raise KeyboardInterrupt
