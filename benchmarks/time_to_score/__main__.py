@@ -7,9 +7,9 @@
 3. With three other seeds, the methods run in turn, with a process for each node.
 4. The tables are printed, and time-to-score.png is drawn.
 
-It needs Linux, Fashion-MNIST, and two idle cores for over an hour. `chrt` keeps other programs from
-delaying the nodes; a run that is late is repeated. The same command goes on with the missing
-results, or prints the tables again.
+It needs Linux, Fashion-MNIST, and two idle cores for about an hour. `chrt` keeps other programs
+from delaying the nodes; a run that is late is repeated. The same command goes on with the
+missing results, or prints the tables again.
 """
 
 from __future__ import annotations
