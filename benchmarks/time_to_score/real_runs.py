@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import shutil
 import sys
 from collections.abc import Sequence
@@ -86,8 +85,8 @@ class RealRunner:
 
         Returns:
             `seconds` and `ip_bytes` (of a device) after each round; the `gradients_s` and
-            `other_work_s` of each device's training thread; this machine's `gradient_cpu_s` and
-            `load`; how late devices and links were; and the number of the `attempt`.
+            `other_work_s` of each device's training thread; this machine's `gradient_cpu_s`;
+            how late devices and links were; and the number of the `attempt`.
 
         Raises:
             RunFailed: if a node fails, or if no attempt is valid.
@@ -105,6 +104,8 @@ class RealRunner:
             print(f"{recipe.algorithm} on {cell.name}, seed {seed}: {late}", file=sys.stderr)
             if is_on_time(result):
                 return result | {"attempt": attempt}
+            limits = f"{MAX_DEVICE_LATENESS:.0%} and {1000 * MAX_LINK_LATENESS_S:g} ms"
+            print(f"This run does not count, since the limits are {limits}.", file=sys.stderr)
         raise RunFailed(
             f"this machine is too busy for a real run: {late}",
             "Stop other programs, or put `sudo chrt --rr 2` before the command.",
@@ -146,7 +147,6 @@ class RealRunner:
             "gradient_cpu_s": shelf.measure_gradient_cpu_s(),
             "device_lateness": sum(device.late_s for device in devices) / sum(gradients_s),
             "link_lateness_s": fmean(late for channel in channels for late in channel.late_s),
-            "load": os.getloadavg()[0],
         }
 
     def _read_model_time(self, round_: int) -> float:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from statistics import fmean
 
@@ -18,6 +19,7 @@ from benchmarks.time_to_score.conditions import (
     TUNING_ACCURACY,
 )
 from benchmarks.time_to_score.curves import format_times
+from benchmarks.time_to_score.search import list_neighbours
 from benchmarks.time_to_score.study import Method, Row, Study
 from hierfl.experiments.table_formats import format_markdown_table
 
@@ -71,11 +73,15 @@ def format_searches(study: Study, rows: Sequence[Row]) -> str:
     lines = []
     for cell in dict.fromkeys(row.cell for row in rows):
         search = study.tuner.search_settings(cell)
-        counts = [str(len(search.ranks)), str(len(search.untried))]
+        neighbours = {*chain(*list_neighbours(study.tuner.choose_settings(cell), cell))}
+        untried = neighbours - search.ranks.keys()
+        counts = [str(len(search.ranks)), f"{len(untried)} of {len(neighbours)}"]
         finalists = sorted(study.tuner.rank_finalists(cell).values())
         lines.append([cell.title, *counts, ", ".join(f"{seconds:.1f}" for seconds, _ in finalists)])
     best = f"finalists' s to {TUNING_ACCURACY:.0%}, held out"
-    return format_markdown_table(["FedAvg's search", "trials", "neighbours untried", best], lines)
+    return format_markdown_table(
+        ["FedAvg's search", "trials", "the winner's untried neighbours", best], lines
+    )
 
 
 def format_checks(study: Study, rows: Sequence[Row]) -> str:

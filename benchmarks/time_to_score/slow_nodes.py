@@ -3,7 +3,7 @@
 A node works at this machine's speed. The link's proxy reads the CPU time of the node's threads,
 and holds the node's bytes until a slow machine would have sent them. That machine needs a stated
 time for each gradient, and is slower by the same factor in all other work. It has a core for each
-thread: a Pi has four, and on a single one, gRPC's threads would cost Flower more than hierfl.
+thread, since a Pi's four cores let gRPC's threads move bytes beside the training.
 
 A node does not sleep after a gradient, since the work after a sleep finds the CPU's caches cold,
 and takes several times as long as on a machine of its own.

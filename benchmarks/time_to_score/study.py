@@ -19,9 +19,10 @@ from benchmarks.time_to_score.tuning import Tuner
 from hierfl.errors import RunFailed
 
 LATE_ROUNDS = 24
-"""A run with late ballots that is not good by then counts as a miss; scoring is off the clock."""
+"""The rounds with late ballots, outside the chart. A run that is not good by then is a miss."""
 
 CHART_ROUNDS = 6
+"""The rounds that the chart's runs of FedAvg have after the one that reaches the target."""
 
 
 class Method(Enum):

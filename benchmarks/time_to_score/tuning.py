@@ -72,9 +72,13 @@ class Tuner:
         return measured_s + estimate_round_s(recipe, cell, other) - short_run_s
 
     def find_best_recipe(self, cell: Cell) -> Recipe:
-        """Return the recipe of the finalist that is fastest in the mean of three seeds."""
+        """Return the recipe of `choose_settings`."""
+        return make_recipe(self.choose_settings(cell), cell, self.find_other_work())
+
+    def choose_settings(self, cell: Cell) -> Settings:
+        """Return the finalist that is fastest in the mean of three seeds."""
         ranks = self.rank_finalists(cell)
-        return make_recipe(min(ranks, key=ranks.__getitem__), cell, self.find_other_work())
+        return min(ranks, key=ranks.__getitem__)
 
     def rank_finalists(self, cell: Cell) -> dict[Settings, Rank]:
         """Return the mean ranks of the search's best settings, one of which may have been lucky."""
