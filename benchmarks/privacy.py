@@ -143,7 +143,12 @@ def measure_budget(name: str, epsilon: float, arguments: argparse.Namespace) -> 
             lr = float(arguments.opacus_lr or config.algorithm.lr or 0)
             theirs.append(train_with_opacus(config, build(), train, test, lr))
     assert config.privacy is not None
-    scaling = "ranges" if config.privacy.ranges else "estimated" if data else "constants"
+    if config.privacy.ranges:
+        scaling = "ranges"
+    elif data:
+        scaling = "estimated"
+    else:  # a built-in data set has a fixed mean and deviation
+        scaling = "constants"
     return [f"{fmean(ours):.1%}", f"{fmean(theirs):.1%}", scaling, f"{fmean(seconds):.0f}"]
 
 

@@ -86,7 +86,12 @@ def read_adaptation_scores(run: Path, metric: str) -> dict[str, float]:
     scores = {}
     for column, kind in ADAPTATION_COLUMNS.items():
         value = figures.get(kind, {}).get(name)
-        scores[column] = math.nan if value is None else value ** (0.5 if metric == "rmse" else 1)
+        if value is None:
+            scores[column] = math.nan
+        elif metric == "rmse":  # the summary has the mean squared error
+            scores[column] = value**0.5
+        else:
+            scores[column] = value
     return scores
 
 
@@ -115,7 +120,10 @@ def measure_set(
     """Return a cell for each of `COLUMN_FORMATS`; test score and time have their ranges."""
     with tempfile.TemporaryDirectory() as temporary:
         project = Path(temporary, data.folder.name)
-        call_command("init", project, *data.init_arguments, *["--metered"] * is_metered)
+        init_arguments = [*data.init_arguments]
+        if is_metered:
+            init_arguments.append("--metered")
+        call_command("init", project, *init_arguments)
         runs = [
             measure_run(data, project / f"seed-{seed}", [*overrides, f"seed={seed}"])
             for seed in seeds

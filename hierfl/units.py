@@ -21,8 +21,14 @@ def format_bytes(count: float) -> str:
     while unit + 1 < len(_BYTE_UNITS) and round(count, 1 if unit else 0) >= 999.5:
         count /= 1000
         unit += 1
-    digits = 0 if unit == 0 or count >= 99.95 else 1 if count >= 9.995 else 2
-    return f"{count:.{digits}f} {_BYTE_UNITS[unit]}"
+    # The limits lie just below 100 and 10, where rounding adds a digit before the point.
+    if unit == 0 or count >= 99.95:
+        decimals = 0
+    elif count >= 9.995:
+        decimals = 1
+    else:
+        decimals = 2
+    return f"{count:.{decimals}f} {_BYTE_UNITS[unit]}"
 
 
 def format_energy(joules: float) -> str:

@@ -196,7 +196,10 @@ def _summarize_in_blocks(
     samples, left_out, *numbers = _SUMMARY_HEADER.unpack_from(reply)
     missing = struct.unpack_from(f"<{width}I", reply, _SUMMARY_HEADER.size)
     if not samples:
-        raise DataError("it has no rows to train on" + f": a window needs {window}" * bool(window))
+        problem = "it has no rows to train on"
+        if window:
+            problem += f": a window needs {window}"
+        raise DataError(problem)
     if not np.isfinite([means, squares, changes]).all():
         raise DataError("its rows have numbers whose squares are too large for float32")
     rows = RowNumbers(*numbers)

@@ -159,8 +159,12 @@ def _list_ranges(periods: list[_Period], offset: int, gap: int, window: int) -> 
     ranges: list[tuple[int, int, bool]] = []
     first = 0
     for period in periods:
-        margin = max(window - 1, min(gap, period.max_gap)) * (period.block_end > period.block_first)
-        ranges.append((max(first, period.first * (not ranges)), period.block_first - margin, False))
+        margin = 0  # the rows on each side of the block that are neither trained on nor held out
+        if period.block_end > period.block_first:
+            margin = max(window - 1, min(gap, period.max_gap))
+        # Only the first training range starts with its period; the others follow a block's margin.
+        earliest_row = 0 if ranges else period.first
+        ranges.append((max(first, earliest_row), period.block_first - margin, False))
         ranges.append((period.block_first, period.block_end, True))
         first = period.block_end + margin
     if periods:

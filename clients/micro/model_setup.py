@@ -77,7 +77,8 @@ def compute_scaling(config: Config, facts: Facts) -> tuple[Float64, Float64]:
     is_regression = config.task == "regression"
     if config.data.standardize == "none":
         count = list_layer_sizes(config, facts)[0]
-        count += math.prod(facts.target_shape or ()) * is_regression
+        if is_regression:
+            count += math.prod(facts.target_shape or ())
         return np.zeros(count), np.ones(count)
     assert facts.inputs is not None
     means = np.array(facts.inputs.mean)

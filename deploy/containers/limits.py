@@ -80,7 +80,10 @@ def _parse_cores(text: str) -> float:
 def _parse_size(text: str) -> str:
     """Return a size as all versions of Compose read it; the units are binary, as Docker's are."""
     match = re.fullmatch(r"([0-9]*\.?[0-9]+)([mg])(i?b)?", text.lower())
-    mebibytes = round(float(match[1]) * (1024 if match[2] == "g" else 1)) if match else 0
+    mebibytes = 0  # a text that is no size gets the same error as a size that is too small
+    if match:
+        mebibytes_per_unit = 1024 if match[2] == "g" else 1
+        mebibytes = round(float(match[1]) * mebibytes_per_unit)
     if mebibytes < MIN_MEMORY_MIB:
         problem = f"should be a size from {MIN_MEMORY_MIB}M, got {text!r}"
         raise ConfigError("--memory", problem, "For example: --memory 512M, or --memory NAME=2G")

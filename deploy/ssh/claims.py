@@ -1,7 +1,7 @@
 """Decides, before `--apply` changes anything, which paths on a host it may make or use.
 
-A path that is missing becomes hierfl's. A folder that was there before is used as it is, if the
-nodes' user can do so. Nothing else is taken over.
+A path that is missing becomes hierfl's. A folder that was there before is "borrowed": it is used as
+it is, if the nodes' user can do so. Nothing else is taken over.
 """
 
 from __future__ import annotations
@@ -52,7 +52,9 @@ def claim_paths(
     paths = desired.host.paths
     existing = contents.listing.paths
     wanted = [entry.path for entry in desired.entries if entry.content is None]
-    wanted += [*desired.state_folders, *[paths.venv] * desired.installs_package]
+    wanted += desired.state_folders
+    if desired.installs_package:
+        wanted.append(paths.venv)
     own = {*contents.list_own_folders()}
     borrowed = [folder for folder in wanted if folder in existing and folder not in own]
     writable = _check_access(remote, desired, borrowed)
@@ -61,7 +63,9 @@ def claim_paths(
         node_folders = [
             path for path in (*desired.state_folders, paths.data) if path not in existing
         ]
-    needed = [*wanted, *node_folders, *[paths.data] * bool(desired.app_folders)]
+    needed = [*wanted, *node_folders]
+    if desired.app_folders:
+        needed.append(paths.data)
     if desired.units and paths.state not in borrowed:
         needed.append(paths.cache)  # the state folder is the nodes' home
     above = [str(parent) for folder in needed for parent in PurePosixPath(folder).parents]

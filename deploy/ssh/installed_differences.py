@@ -80,13 +80,14 @@ class InstalledFederation:
         """
         deployment = self._deployment
         hosts: list[str] = []
-        lines: dict[str, None] = {}
+        lines: dict[str, None] = {}  # an ordered set: hosts often differ in the same way
         for remote, facts in self.facts.items():
             desired = self._desired[remote]
             found = [
                 *_iter_differences(deployment.config, desired, facts, hub_model, self._has_code)
             ]
-            hosts += [remote.name] * bool(found)
+            if found:
+                hosts.append(remote.name)
             lines |= dict.fromkeys(found)
         if not lines:
             return

@@ -79,5 +79,6 @@ def report_host_logs(
         if service in node_by_service:
             report(f"{node_by_service[service]}: {text}")
 
-    script = build_script_call("print_logs.sh", lines, "yes" * follows, *node_by_service)
+    follow_flag = "yes" if follows else ""  # the script takes an empty argument for "no"
+    script = build_script_call("print_logs.sh", lines, follow_flag, *node_by_service)
     remote.run_as_root(script, sink=LineSplitter(report_line).write)

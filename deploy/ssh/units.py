@@ -119,9 +119,10 @@ def render_unit_file(
     if role != "device":
         options += " --stay"
     work = f"{paths.work}/{CLOUD if role == 'cloud' else '%i'}"
-    has_ports = _has_serial_ports(role, config, host)
-    # systemd can allow a kind of device only if its driver is loaded.
-    drivers = " modprobe@cdc_acm.service modprobe@usbserial.service" * has_ports
+    drivers = ""
+    if _has_serial_ports(role, config, host):
+        # systemd can allow a kind of device only if its driver is loaded.
+        drivers = " modprobe@cdc_acm.service modprobe@usbserial.service"
     return f"""\
 # Written by `hierfl deploy`, which overwrites changes.
 [Unit]
@@ -159,7 +160,9 @@ def format_sandbox_settings(role: str, config: Config, host: InventoryHost) -> s
     )
     if config.app is not None:  # an app chooses its compute device itself
         is_cpu_only = role == "edge"
-    has_ports = _has_serial_ports(role, config, host)
+    device_settings = _format_device_settings(is_cpu_only)
+    if _has_serial_ports(role, config, host):
+        device_settings += _format_serial_settings()
     return f"""\
 {_format_core_share(config, host)}TimeoutStopSec=30
 LimitNOFILE=65536
@@ -171,7 +174,7 @@ ProtectSystem=strict
 ReadWritePaths={host.paths.state}
 ProtectHome=read-only
 PrivateTmp=yes
-{_format_device_settings(is_cpu_only)}{_format_serial_settings() * has_ports}
+{device_settings}
 ProtectHostname=yes
 ProtectKernelLogs=yes
 ProtectKernelModules=yes

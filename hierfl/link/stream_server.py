@@ -105,8 +105,13 @@ class StreamServer:
     async def serve(self) -> None:
         """Serve the children until none is left, or the connection ends, breaks or is misused."""
         is_paced = PACED_METADATA in tuple(self._context.invocation_metadata() or ())
-        if metadata := (SHARED_CALL_METADATA,) * self._shared + (PACED_METADATA,) * is_paced:
-            await self._context.send_initial_metadata(metadata)
+        confirmations = []  # they tell the child which of its requests this parent supports
+        if self._shared:
+            confirmations.append(SHARED_CALL_METADATA)
+        if is_paced:
+            confirmations.append(PACED_METADATA)
+        if confirmations:
+            await self._context.send_initial_metadata(tuple(confirmations))
         paced = PacedStream(self._write, self._limit, is_paced)
         writing = asyncio.create_task(write_until_closed(self.writer, paced.write))
         tasks = [writing, asyncio.create_task(self._read(paced))]

@@ -30,10 +30,12 @@ def describe_files(files: Sequence[Path], folder: Path) -> list[str]:
     counts = Counter(kinds.values())
     sizes: dict[str, int | None] = {}
     for file in files:
-        if file not in kinds:
-            sizes[_format_path(file, folder) + "/" * os.path.isdir(file)] = None
-            continue
         label = _format_path(file, folder)
+        if file not in kinds:  # only a regular file has a size to show
+            if os.path.isdir(file):
+                label += "/"
+            sizes[label] = None
+            continue
         if (count := counts[kinds[file]]) > MAX_FILES_OF_KIND:
             label = f"{_format_path(kinds[file], folder)}, {count} files"
         with suppress(OSError):

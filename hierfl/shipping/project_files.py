@@ -1,4 +1,6 @@
-"""Walks a user's code, and lists each file with the route that `file_rules` gives it.
+"""Walks a user's code, and lists each file with its route: who gets the file, and why.
+
+`file_rules` decides the routes. A file "travels" if it is sent to another machine.
 
 The candidates are a Flower app's folder, or the modules that a topology names and the files that
 `include_files` names, with what they import from the same folder; a package counts as a whole.
@@ -71,18 +73,23 @@ class _CodeWalker:
         root = self._folder.parent if rules.is_app else self._folder
         sources = [Path(self._folder.name)] if rules.is_app else sorted(self._sources)
         sent = [path for path, route in self._routes.items() if not route.stays]
-        requirements, extras = (
-            read_dependencies(self._folder, sent if rules.is_app else None) if sources else ((), ())
-        )
+        requirements: tuple[str, ...] = ()
+        extras: tuple[str, ...] = ()
+        if sources:
+            app_files = sent if rules.is_app else None
+            requirements, extras = read_dependencies(self._folder, app_files)
+        routes = {}
+        for path, route in sorted(self._routes.items()):
+            name = path.relative_to(root).as_posix()
+            if path in self._folders:
+                name += "/"
+            routes[name] = route
         return UserCodeBundle(
             root,
             tuple(sources),
             requirements,
             extras,
-            routes={
-                path.relative_to(root).as_posix() + "/" * (path in self._folders): route
-                for path, route in sorted(self._routes.items())
-            },
+            routes=routes,
             app_name=self._folder.name if rules.is_app else "",
             warnings=tuple(map(escape_unprintable, self._iter_warnings())),
         )
@@ -126,7 +133,8 @@ class _CodeWalker:
             return
         relative = path.relative_to(self._folder).as_posix()
         if self._rules.included:
-            self._passed.add(relative + "/" * entry.is_folder)
+            folder_mark = "/" if entry.is_folder else ""
+            self._passed.add(relative + folder_mark)
         is_candidate = not only_named or self._rules.included.match_path(path)
         if not (is_candidate or entry.is_folder):
             return

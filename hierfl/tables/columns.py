@@ -242,10 +242,14 @@ def _parse_numeric_column(name: str, cells: Sequence[Any]) -> Array:
     values = np.asarray(cells)
     if values.dtype.kind in "biuf":
         return values.astype(np.float64)
-    parsed = [
-        np.nan if is_missing_value(c) else parse_number(c) if isinstance(c, str) else c
-        for c in cells
-    ]
+    parsed: list[Any] = []
+    for cell in cells:
+        if is_missing_value(cell):
+            parsed.append(np.nan)
+        elif isinstance(cell, str):
+            parsed.append(parse_number(cell))
+        else:
+            parsed.append(cell)
     for cell, value in zip(cells, parsed, strict=True):
         is_number = isinstance(value, Real | Decimal | np.bool_)
         if not is_number or (isinstance(cell, str) and "," in cell):

@@ -701,9 +701,14 @@ class CsvFile:
         if '"' in text and (f'{separator} "' in text or text.count('"') % 2):
             return None
         width = self.dialect.width
-        # Unused columns are read as one character each, which is enough to see whether they are
-        # empty.
-        kinds = ["f8" if i in numbers else "O" if i in texts else "U1" for i in range(width)]
+        kinds = []
+        for index in range(width):
+            if index in numbers:
+                kinds.append("f8")
+            elif index in texts:
+                kinds.append("O")
+            else:  # one character is enough to see whether an unused column is empty
+                kinds.append("U1")
         try:
             table = np.loadtxt(
                 text.translate(swap).split("\n") if swap else lines,

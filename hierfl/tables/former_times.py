@@ -69,6 +69,10 @@ def _parse_date_fields(cell: str) -> tuple[float, ...]:
     if (match := DATETIME_PATTERN.fullmatch(cell)) is None:
         return 0, 0, 0, 0
     first, _, second, third, hours, minutes, seconds_text, am_pm = match.groups("0")
-    hour = int(hours) if am_pm == "0" else int(hours) % 12 + 12 * (am_pm in "pP")
+    hour = int(hours)
+    if am_pm != "0":  # "0" stands for a part that the text does not have
+        hour %= 12  # 12 AM is midnight, and 12 PM is noon
+        if am_pm in "pP":
+            hour += 12
     clock = hour * 3600 + int(minutes) * 60 + float(seconds_text.replace(",", "."))
     return int(first), int(second), int(third), clock

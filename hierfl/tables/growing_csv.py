@@ -79,7 +79,9 @@ class GrowingCsvReader:
         *lines, rest = self._pending_text.split("\n")
         for number, line in enumerate([*lines, rest], self._next_line):
             check_length(line, self._path, number)
-        lines = [f"{line}\n" for line in (*lines, *[rest] * last)]
+        if last:  # otherwise the rest may be half of a line that is still being written
+            lines.append(rest)
+        lines = [f"{line}\n" for line in lines]
         return self._parse_lines(lines, rest, last)
 
     def _parse_lines(self, lines: list[str], rest: str, last: bool) -> list[CsvRowBlock]:

@@ -75,8 +75,11 @@ class LeftOutRows:
         details = []
         remarks = []
         if lost:
-            details.append(f"{LOST_CLASS_PREFIX} {', '.join(lost)}{' in the test' * bool(kind)}")
-            remarks.append(f"{details[0]}; see its log")
+            lost_classes = f"{LOST_CLASS_PREFIX} {', '.join(lost)}"
+            if kind:
+                lost_classes += " in the test"
+            details.append(lost_classes)
+            remarks.append(f"{lost_classes}; see its log")
         if self._reasons:
             reasons = "; ".join(self._describe_reasons(totals))
             rows = format_count(len(is_left_out), f"{kind}row")

@@ -167,7 +167,11 @@ def _parse_clock(text: str) -> float | None:
     if (match := _CLOCK_PATTERN.fullmatch(text)) is None:
         return None
     hours, minutes, seconds, am_pm, sign, zone_hours, zone_minutes = match.groups("0")
-    hour = int(hours) if am_pm == "0" else int(hours) % 12 + 12 * (am_pm in "pP")
+    hour = int(hours)
+    if am_pm != "0":  # "0" stands for a part that the text does not have
+        hour %= 12  # 12 AM is midnight, and 12 PM is noon
+        if am_pm in "pP":
+            hour += 12
     offset = int(f"{sign}1") * (3600 * int(zone_hours) + 60 * int(zone_minutes))
     return 3600 * hour + 60 * int(minutes) + float(seconds.replace(",", ".")) - offset
 

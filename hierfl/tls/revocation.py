@@ -266,13 +266,15 @@ def append_revocation(file: Path, serial: int, name: str) -> None:
     except UnicodeDecodeError:
         problem = "its last lines have another encoding than its first"
         raise ConfigError(str(file), problem, "Write them again, and save it as UTF-8.") from None
-    lacks_newline = text[-1:] not in ("", "\n")
+    addition = f"{format_serial(serial)}  # {name}\n"
+    if text and not text.endswith("\n"):  # an editor may have left the last line open
+        addition = "\n" + addition
     if encoding == "utf-8-sig":
         encoding = "utf-8"
     elif encoding in ("utf-16", "utf-32"):  # keep the byte order of the file's mark
         encoding += "-le" if data.startswith(b"\xff") else "-be"
     with file.open("a", encoding=encoding) as stream:
-        stream.write("\n" * lacks_newline + f"{format_serial(serial)}  # {name}\n")
+        stream.write(addition)
 
 
 def format_serial(serial: int) -> str:

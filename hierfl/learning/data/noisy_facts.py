@@ -80,8 +80,10 @@ def add_noise_to_facts(
         exact = np.array([multiplier, *table.shape, *facts.counts, *table.ravel()])
         noise = SecretNoiseGenerator(secret, (b"statistics", exact.tobytes()))
         name = noise.key.hex()
-        counts_share = (COUNTS_SHARE if unknown else 1.0) if facts.counts else 0.0
+        # The counts and the estimated moments divide one privacy budget between them.
+        counts_share = 0.0
         if facts.counts:
+            counts_share = COUNTS_SHARE if unknown else 1.0
             counts = _add_noise_to_counts(facts.counts, multiplier / math.sqrt(counts_share), noise)
             facts = replace(facts, counts=counts)
         if unknown:

@@ -440,11 +440,10 @@ def list_tensors(batch: Batch) -> list[torch.Tensor]:
 
 def make_text_error(text: object, is_input: bool) -> DataError:
     """Return the error for a sample whose input or target is a text."""
-    return DataError(
-        f"a sample has a {type(text).__name__}, {text!r:.80}, not a number",
-        "Classes must be integers; Data(labels=[...]) defines their names."
-        + f"\n{TEXT_ENCODER_HINT}" * is_input,
-    )
+    hint = "Classes must be integers; Data(labels=[...]) defines their names."
+    if is_input:
+        hint += f"\n{TEXT_ENCODER_HINT}"
+    return DataError(f"a sample has a {type(text).__name__}, {text!r:.80}, not a number", hint)
 
 
 def _check_texts(batch: Batch) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -53,13 +54,17 @@ def open_scores_file(
     header: list[str] = []
 
     def write(scores: SampleScores, file: str) -> None:
-        names = [*["file"] * files, "row", *scores]
+        names = ["row", *scores]
+        if files:
+            names.insert(0, "file")
         if names != header and not as_json:  # a newer model can have other outputs
             header[:] = names
             add(names)
         for values in zip(*(column.tolist() for column in scores.values()), strict=True):
             counts[file] += 1
-            row = [*[format_path(file)] * files, counts[file], *values]
+            row = [counts[file], *values]
+            if files:
+                row.insert(0, format_path(file))
             add(dict(zip(names, row, strict=True)) if as_json else row)
         stream.flush()
 
@@ -130,9 +135,12 @@ def _format_csv_cell(value: object) -> object:
 
     Numbers have six digits, and large ones all nine that float32 can have, such as prices.
     """
-    if isinstance(value, float):
-        return "" if value != value else f"{value:.{6 if abs(value) < 1e5 else 9}g}"  # noqa: PLR0124
-    return value
+    if not isinstance(value, float):
+        return value
+    if math.isnan(value):
+        return ""
+    digits = 6 if abs(value) < 1e5 else 9
+    return f"{value:.{digits}g}"
 
 
 def _format_workbook_cell(value: object) -> object:

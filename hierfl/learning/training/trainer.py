@@ -363,8 +363,8 @@ class DeviceTrainer:
         except (HierflError, KeyboardInterrupt):
             raise
         except BaseException as error:
-            size = self.batch_size
-            batch_description = f"{name}: a batch of {size} sample{'s' * (size > 1)}"
+            noun = "samples" if self.batch_size > 1 else "sample"
+            batch_description = f"{name}: a batch of {self.batch_size} {noun}"
             raise _make_batch_error(
                 error, batch_description, module, batch, self.batch_norm_hint
             ) from error

@@ -126,13 +126,20 @@ def find_matching_files(
         raise DataError(f"{broken[0]}: it is a link to a file that does not exist")
     found = [path for path in matches if path.is_file()]
     if not found:
-        entries = sorted(path.name + "/" * path.is_dir() for path in root.iterdir())
+        entries = sorted(map(_format_entry_name, root.iterdir()))
         listed = ", ".join(entries[:8]) + (", ..." if len(entries) > 8 else "")
         hint = f"It has {listed}." if entries else "The folder is empty."
         if any(root.glob(f"*/{_ignore_suffix_case(pattern)}")):
             hint += f" Name one of the subfolders, or use the pattern '*/{pattern}' to read all."
         raise DataError(f"{root}: no file matches {pattern}", hint)
     return sorted(found)
+
+
+def _format_entry_name(path: Path) -> str:
+    """Return the name of a file, or the name of a folder with a slash after it."""
+    if path.is_dir():
+        return f"{path.name}/"
+    return path.name
 
 
 def drop_absent_folders(pattern: str, root: Path) -> str:

@@ -298,7 +298,7 @@ def _classify_file(file: str, suffixes: Collection[str]) -> str:
 def _describe_skipped_files(suffixes: Counter[str]) -> str:
     """Return a sentence about files that are no images, by their suffixes."""
     kinds = ", ".join(f"{count} {suffix or 'without suffix'}" for suffix, count in suffixes.items())
-    hint = "; for those of phones, pip install 'hierfl[photos]'" * bool(
-        HEIF_SUFFIXES & suffixes.keys()
-    )
-    return f"{format_count(suffixes.total(), 'file')} cannot be read as images: {kinds}{hint}"
+    sentence = f"{format_count(suffixes.total(), 'file')} cannot be read as images: {kinds}"
+    if HEIF_SUFFIXES & suffixes.keys():
+        sentence += "; for those of phones, pip install 'hierfl[photos]'"
+    return sentence

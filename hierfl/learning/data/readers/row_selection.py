@@ -236,7 +236,8 @@ class RowSelection:
     def report(self, source: Path, is_test: bool) -> list[DataNote]:
         """Log and return what was left out of the files `source`, and what limits the metrics."""
         rows = self._left_out.is_kept if self._sample_rows is None else self._sample_rows
-        notes = [*self._left_out.describe(rows, "test " * is_test)]
+        row_kind = "test " if is_test else ""
+        notes = [*self._left_out.describe(rows, row_kind)]
         notes += [DataNote(text, (text,)) for text in self._warnings]
         for note in notes:
             if note.remarks:

@@ -119,7 +119,9 @@ def _read_utf8_bytes(file: Path) -> FileArray:
         codecs.getincrementaldecoder("utf-8")().decode(start)
     except UnicodeDecodeError:
         log.warning("%s is not UTF-8 text; the model learns from its bytes as they are", file)
-    bom_bytes = len(codecs.BOM_UTF8) * start.startswith(codecs.BOM_UTF8)
+    bom_bytes = 0
+    if start.startswith(codecs.BOM_UTF8):  # the byte order mark is no part of the text
+        bom_bytes = len(codecs.BOM_UTF8)
     if file.stat().st_size - bom_bytes < MIN_MAPPED_BYTES:
         return np.fromfile(file, np.uint8, offset=bom_bytes)
     return np.memmap(file, np.uint8, "r", bom_bytes)
