@@ -31,7 +31,8 @@ class RoundWork:
 
     Attributes:
         config: the run's configuration.
-        step_s: the seconds for one ballot, by name of each device that takes part.
+        step_s: by name of each device that takes part, the seconds for one ballot, which is the
+            update that the device sends in a step.
         other_s: by node, the seconds of the round on its link; for a parent, also of its own work.
         cpu_s: by device, the CPU time of the round, if all devices share this machine; else empty.
     """
@@ -50,7 +51,11 @@ class RoundWork:
     def path_s(self) -> dict[str, float]:
         """For each node, its `other_s` plus that of its edge and regions, unless these overlap."""
         if self.config.overlap.rounds:
-            return {name: self.other_s[name] * (name in self.step_s) for name in self.other_s}
+            # Parents exchange their models while the devices train, so only the devices count.
+            return {
+                name: seconds if name in self.step_s else 0.0
+                for name, seconds in self.other_s.items()
+            }
         total_s = {CLOUD: 0.0}
         for parent, children in self.config.tree.children.items():  # parents before their children
             total_s |= {child: total_s[parent] + self.other_s[child] for child in children}

@@ -50,6 +50,9 @@ class PrometheusExporter(BackgroundHttpServer):
             metric = Metric(
                 exported.name, exported.description, "counter" if exported.is_counter else "gauge"
             )
+            sample_name = exported.name
+            if exported.is_counter:
+                sample_name += "_total"  # Prometheus expects this suffix on a counter's samples
             for labels, value in exported.iter_samples(self._state.config.name):
-                metric.add_sample(exported.name + "_total" * exported.is_counter, labels, value)
+                metric.add_sample(sample_name, labels, value)
             yield metric

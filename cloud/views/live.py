@@ -124,6 +124,9 @@ def _build_presence_table(edges: Sequence[NodeViewState]) -> Table:
 def _render_progress(state: RunState) -> RenderableType:
     share = state.progress_fraction
     left = state.remaining_s
+    elapsed = format_duration(state.run_seconds)
+    if state.config.is_simulated:
+        elapsed += " simulated"
     row = Table.grid(padding=(0, 2, 0, 0))
     row.add_row(
         Text(f"round {state.round}/{state.config.algorithm.rounds}"),
@@ -135,7 +138,7 @@ def _render_progress(state: RunState) -> RenderableType:
             finished_style="green",
         ),
         Text(f"{share:.0%}"),
-        Text(format_duration(state.run_seconds) + " simulated" * state.config.is_simulated),
+        Text(elapsed),
         Text("" if left is None else f"{format_duration(left)} left", "cyan"),
     )
     last = state.last_evaluated or state.metrics

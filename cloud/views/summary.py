@@ -158,9 +158,11 @@ def _describe_cost(summary: Summary, config: Config | None) -> Iterator[str]:
         yield f"The network {verb} {_format_network_bytes(summary.network_bytes, summary)}."
     if sent := sum(summary.bytes.values()):
         full = sum(summary.float32.values())
-        ratio = format_compression_ratio(full, sent)
-        saving = f", {ratio} less than the same messages in float32 ({format_bytes(full)})"
-        yield f"The payload was {format_bytes(sent)}{saving * (full >= MIN_SAVING_RATIO * sent)}."
+        saving = ""
+        if full >= MIN_SAVING_RATIO * sent:
+            ratio = format_compression_ratio(full, sent)
+            saving = f", {ratio} less than the same messages in float32 ({format_bytes(full)})"
+        yield f"The payload was {format_bytes(sent)}{saving}."
     if summary.wire is not None:  # on a testbed
         yield f"{'':<12}{'payload':>9}{'messages':>11}{'wire':>11}"
         for link, wire in summary.wire.items():

@@ -209,7 +209,11 @@ def _load_runnable_config(
     from hierfl.config.features import RunMode
     from hierfl.preflight.command_conflicts import load_with_all_conflicts
 
-    modes = [RunMode.TESTBED] * on_testbed + [RunMode.RESUME] * resume
+    modes = []
+    if on_testbed:
+        modes.append(RunMode.TESTBED)
+    if resume:
+        modes.append(RunMode.RESUME)
     return load_with_all_conflicts(
         lambda: load_resolved_config(topology, sets),
         lambda config: [*modes, *list_runtime_modes(config)],

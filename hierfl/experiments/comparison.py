@@ -351,6 +351,8 @@ def plan_trials(
 ) -> list[ExperimentTrial]:
     """Return a validated trial for each combination of algorithm, split and seed.
 
+    A trial is one run of an experiment. A split is a way to divide the data among the devices.
+
     Args:
         topology: the topology file; None for the default topology.
         overrides: `KEY=VALUE` changes to the topology.
@@ -364,12 +366,10 @@ def plan_trials(
         ConfigError: if a combination is not possible.
         DataError: if the data set is missing.
     """
-    is_partitioned = any(
-        isinstance(split, str) and split in BUILT_IN_SPLITS for split in splits or ()
-    )
-    config = load_with_all_conflicts(
-        lambda: load_config(topology, overrides), [RunMode.OTHER_SPLITS] * is_partitioned
-    )
+    modes = []
+    if any(isinstance(split, str) and split in BUILT_IN_SPLITS for split in splits or ()):
+        modes.append(RunMode.OTHER_SPLITS)
+    config = load_with_all_conflicts(lambda: load_config(topology, overrides), modes)
     partition_by_split = resolve_partitions(config, [TOPOLOGY_SPLIT] if splits is None else splits)
     if not (algorithms and partition_by_split and seeds):
         raise ConfigError("", "a comparison needs an algorithm, a split and a seed")

@@ -265,11 +265,13 @@ def _compute_rank_key(trial: ExperimentTrial) -> tuple[bool, float, float]:
     metric = get_ranking_metric(trial)
     value = final_metrics.get(metric)
     loss = final_metrics.get(LOSS)
-    return (
-        value is None or bool(describe_final_gap(trial)),
-        math.inf if value is None else -value if is_higher_better(trial) else value,
-        math.inf if loss is None else loss,
-    )
+    if loss is None:
+        loss = math.inf
+    if value is None:
+        return True, math.inf, loss
+    lacks_devices = bool(describe_final_gap(trial))
+    signed_value = -value if is_higher_better(trial) else value
+    return lacks_devices, signed_value, loss
 
 
 def _build_ranking_entry(trial: ExperimentTrial) -> dict[str, Any]:

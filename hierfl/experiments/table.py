@@ -302,12 +302,15 @@ def _list_comparison_notes(
     else:
         splits_text = "; ".join(f"{name}: {format_partition(how)}" for name, how in splits.items())
         splits_note = f"Splits: {splits_text}."
+    seconds_notes = []
+    if columns.is_timed:
+        seconds_notes.append(MEASURED_SECONDS_NOTE if columns.machines else SECONDS_NOTE)
     return [
         splits_note,
         "Rounds: number of rounds x steps per round.",
         "Bits up: payload from a device to its edge, per coordinate and step.",
         MEGABYTES_NOTE,
-        *[MEASURED_SECONDS_NOTE if columns.machines else SECONDS_NOTE] * columns.is_timed,
+        *seconds_notes,
         *describe_untuned_rates(trials),
         *describe_partial_metrics(trials),
         *describe_limited_weights(trials),
@@ -319,7 +322,9 @@ def _list_comparison_notes(
 
 def _build_comparison_header(columns: _ComparisonColumns) -> list[str]:
     scores = [columns.metric] if columns.keeps_partition else [*columns.splits]
-    header = [*SETTING_COLUMNS, *scores, "bits up", "MB", *["seconds"] * columns.is_timed]
+    header = [*SETTING_COLUMNS, *scores, "bits up", "MB"]
+    if columns.is_timed:
+        header.append("seconds")
     if columns.machines:
         header += columns.machines.header.values()
     if columns.target:
@@ -432,12 +437,15 @@ def _list_sweep_notes(
         seeds = list_setting_values(trials, SEED) or [str(config.seed)]
         metric = ACCURACY if columns.has_accuracy else LOSS
         title += f" {_format_metric_note(metric, config, seeds)}"
-    clock = "measured" if columns.machines else "simulated"
+    notes = [title]
+    if same:
+        notes.append(f"All with {', '.join(same)}.")
+    notes.append(MEGABYTES_NOTE)
+    if "wall_s" in columns.extra:
+        clock = "measured" if columns.machines else "simulated"
+        notes.append(f"wall_s: the {clock} seconds of a run.")
     return [
-        title,
-        *([f"All with {', '.join(same)}."] if same else []),
-        MEGABYTES_NOTE,
-        *[f"wall_s: the {clock} seconds of a run."] * ("wall_s" in columns.extra),
+        *notes,
         *describe_partial_metrics(trials),
         *describe_limited_weights(trials),
         *describe_code_versions(trials),
@@ -447,7 +455,10 @@ def _list_sweep_notes(
 
 
 def _build_sweep_header(columns: _SweepColumns) -> list[str]:
-    header = [*columns.varied, *[ACCURACY] * columns.has_accuracy, LOSS, *columns.extra, "MB"]
+    header = [*columns.varied]
+    if columns.has_accuracy:
+        header.append(ACCURACY)
+    header += [LOSS, *columns.extra, "MB"]
     if columns.machines:
         header += columns.machines.header.values()
     if columns.target:
@@ -493,7 +504,9 @@ def _list_extra_columns(trials: Sequence[ExperimentTrial]) -> list[str]:
         names = list_metric_columns(
             [load_run_result(trial.folder) for trial in trials if trial.read_summary()]
         )
-    names += ["wall_s"] * has_comparable_times(trials)
+    if has_comparable_times(trials):
+        names.append("wall_s")
+    # The accuracy and the loss have columns of their own.
     known = {key for trial in trials for key in read_final_metrics(trial)} - {ACCURACY, LOSS}
     return [name for name in dict.fromkeys(names) if name in known]
 

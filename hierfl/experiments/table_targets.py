@@ -127,7 +127,9 @@ class TargetColumns:
 
     @property
     def _keys(self) -> list[str]:
-        return [*["wall_s"] * self.is_timed, "bytes", *self.measured]
+        if self.is_timed:
+            return ["wall_s", "bytes", *self.measured]
+        return ["bytes", *self.measured]
 
     def _find_target_row(self, trial: ExperimentTrial) -> JsonRow | None:
         """Return the line of metrics.jsonl from which a trial stays at the target, or None."""

@@ -197,7 +197,9 @@ class _PayloadForecaster:
         device_rounds = sum(cluster.devices * cluster.rounds for cluster in self._clusters)
         voter_rounds = sum(cluster.voters * cluster.rounds for cluster in self._clusters)
         rounded = sum(len({*node.devices} - self._late_joiners) for node in self._rounded)
-        sent_buffers = sizes.buffers * (1 + config.is_masked)
+        sent_buffers = sizes.buffers
+        if config.is_masked:
+            sent_buffers *= 2  # a masked value has 64 bits instead of 32
         first_base = sizes.buffers if config.start_from is None else sizes.whole_model
         votes, decisions = self._count_step_payloads()
         return [
@@ -293,7 +295,7 @@ class _PayloadForecaster:
         evaluations = -(-config.algorithm.rounds // config.evaluate.every)
         is_masked = config.is_masked and link == "device_up"
         size = (is_masked and self._masked_metrics_bytes) or self._metrics_bytes
-        count = evaluations * nodes * bool(self._metrics_bytes)
+        count = evaluations * nodes if self._metrics_bytes else 0
         return PayloadForecast(link, "metrics", "evaluation", size, size, count)
 
     def _forecast_changes(self, link: str, count: int) -> PayloadForecast:

@@ -60,8 +60,8 @@ def compute_latency_s(size: int, delay_s: float, loss: float) -> float:
 
     If one of its packets is lost, a message arrives one round trip later.
     """
-    is_hit = 1 - (1 - loss) ** _count_packets(size)
-    return delay_s + 2 * delay_s * is_hit
+    resend_probability = 1 - (1 - loss) ** _count_packets(size)
+    return delay_s + 2 * delay_s * resend_probability
 
 
 def parse_link_rate(rate: str | None) -> float:

@@ -73,7 +73,8 @@ def estimate_device_bytes(config: Config, traffic: TrafficForecast) -> int:
     devices = len({*config.tree.devices} - config.tree.later) or 1
     ballots = sum(forecast.count for forecast in traffic.items if forecast.kind == "ballot")
     requests = ballots + ballots // config.algorithm.edge_steps
-    requests += devices * ADAPTATION_REQUESTS * (config.adapt is not None)
+    if config.adapt is not None:
+        requests += devices * ADAPTATION_REQUESTS
     payload = Counter(traffic.sum_payload_bytes())
     for forecast in traffic.items:
         if forecast.kind == "metrics" and not config.is_masked:

@@ -63,7 +63,7 @@ def resolve_privacy_noise(config: Config, algorithm_type: type[Algorithm] | None
     privacy = config.privacy
     shares = {
         "statistics_noise": _choose_statistics_share(config),
-        "metrics_noise": METRICS_SHARE * _needs_noisy_metrics(config),
+        "metrics_noise": METRICS_SHARE if _needs_noisy_metrics(config) else 0.0,
     }
     for key, share in shares.items():
         if share and getattr(privacy, key) is None:
@@ -270,8 +270,11 @@ def describe_small_budget(config: Config, samples: Sequence[int], parameters: in
     warnings = []
     if (needed := norm / MAX_NOISE_SHARE) > total:
         remedies = ["raise it", "choose a smaller model"]
-        remedies += ["raise privacy.sample_rate"] * (privacy.noise_multiplier < 1.5)
-        remedies += ["share the noise with kind: secure-sum"] * (not privacy.shares_noise)
+        # A large multiplier grows in proportion to the sample rate, so a higher rate gains little.
+        if privacy.noise_multiplier < 1.5:
+            remedies.append("raise privacy.sample_rate")
+        if not privacy.shares_noise:
+            remedies.append("share the noise with kind: secure-sum")
         warnings.append(
             f"privacy.epsilon {privacy.epsilon:g} is too small for {total:,} samples: to learn "
             f"{parameters:,} parameters under its noise takes about {float(f'{needed:.2g}'):,.0f}. "

@@ -149,7 +149,9 @@ def print_cost_estimate(config: Config, scenario: CostScenario, file: IO[str]) -
 def _build_tier_table(estimate: CostEstimate, scenario: CostScenario) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
     headers = ["a node's round", "nodes", "up", "down", "CPU time", "of a core", "memory"]
-    for header in headers + ["money, run"] * (scenario.prices is not None):
+    if scenario.prices is not None:
+        headers.append("money, run")
+    for header in headers:
         table.add_column(header, justify="left" if header == headers[0] else "right", no_wrap=True)
     for tier in estimate.tiers:
         has_cpu_estimate = tier.cpu_s > 0

@@ -120,11 +120,13 @@ def _iter_unused_files(
 
 
 def _name_recipients(config: Config, route: FileRoute, is_exported: bool) -> tuple[int, str]:
-    """Return the rank and the title of a route's group."""
+    """Return the rank and the title of the group of files that go to the same recipients."""
     if route.nodes is None:
         return (0, "To all nodes, and into an export") if is_exported else (1, "To all nodes")
     if route.stays:
         return 4, "Staying behind"
     if len(config.tree.devices) > 1 and route.nodes.issuperset(config.tree.devices):
-        return 2, "To all devices" + " and the cloud" * (CLOUD in route.nodes)
+        if CLOUD in route.nodes:
+            return 2, "To all devices and the cloud"
+        return 2, "To all devices"
     return 3, f"To {', '.join(sorted(route.nodes))}"

@@ -41,7 +41,9 @@ def _render_records(runs: Sequence[RunResult], of_alarms: bool) -> str:
     for run in runs:
         record = parse_adaptation_record((run.summary or {}).get(ADAPTATION_KEY))
         if record and bool(record.false_alarms) == of_alarms:
-            lines = [f"{run.label}:"] * (len(runs) > 1) + record.format_lines()
+            lines = record.format_lines()
+            if len(runs) > 1:
+                lines = [f"{run.label}:", *lines]
             parts.append(f"<p>{'<br/>'.join(map(escape, lines))}</p>")
             parts.append("" if of_alarms else _render_comparison(record))
     return "".join(parts)

@@ -114,7 +114,11 @@ def _find_slowness_cause(cost: NodeCostMetrics) -> str:
         return str(cost["throttled"])
     if cost.get("crowded"):  # checked first: waiting for a CPU looks like a slow link
         return "crowded"
-    return "link" if not computes else "shared" if cost.get("devices") else "gradient"
+    if not computes:
+        return "link"
+    if cost.get("devices"):  # the device shares its process with other devices
+        return "shared"
+    return "gradient"
 
 
 def _render_energy_chart(runs: Sequence[RunResult]) -> str:

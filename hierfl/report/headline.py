@@ -32,7 +32,9 @@ def _describe_run(run: RunResult) -> str:
         return "There were no rounds of training." if run.summary else "No round is done yet."
     last = run.metrics[-1]
     rounds = format_count(last["round"], "round")
-    time = _format_seconds(last["wall_s"]) + " of simulated time" * run.config.is_simulated
+    time = _format_seconds(last["wall_s"])
+    if run.config.is_simulated:
+        time += " of simulated time"
     sentence = f"After {rounds} in {time}"
     metric = run.main_metric
     if (found := _find_last_value(run, metric)) is not None:

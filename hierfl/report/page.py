@@ -201,11 +201,13 @@ def _render_timelines(runs: Sequence[RunResult], rounds: Mapping[Path, list[Roun
 
 def _label_timelines(drawn: Sequence[tuple[str, str]]) -> str:
     """Render (label, timeline) of several runs; of many, all but the first ones are collapsed."""
-    return "".join(
-        f'<details class="run"{" open" * (index < MAX_OPEN_TIMELINES)}>'
-        f"<summary>{escape(label)}</summary>{html}</details>"
-        for index, (label, html) in enumerate(drawn)
-    )
+    parts = []
+    for index, (label, html) in enumerate(drawn):
+        attributes = 'class="run"'
+        if index < MAX_OPEN_TIMELINES:
+            attributes += " open"
+        parts.append(f"<details {attributes}><summary>{escape(label)}</summary>{html}</details>")
+    return "".join(parts)
 
 
 def _render_document(title: str, body: str) -> str:

@@ -69,7 +69,11 @@ def render_results_table(runs: Sequence[RunResult]) -> str:
     def build_column(run: RunResult) -> ReportColumn:
         summary = run.summary or {}
         metrics = run.metrics
-        simulated = run.config.is_simulated
+        duration = ""
+        if metrics:
+            duration = format_duration(metrics[-1]["wall_s"])
+            if run.config.is_simulated:
+                duration += " simulated"
         return [
             ("algorithm", run.config.algorithm.name),
             ("model", run.config.model_name),
@@ -81,12 +85,7 @@ def render_results_table(runs: Sequence[RunResult]) -> str:
             ),
             ("evaluated on", _describe_coverage(run)),
             ("worst device", _describe_worst_device(run)),
-            (
-                "time",
-                format_duration(metrics[-1]["wall_s"]) + " simulated" * simulated
-                if metrics
-                else "",
-            ),
+            ("time", duration),
             (
                 "privacy",
                 format_privacy_budget(summary["privacy"], run.config)

@@ -53,12 +53,15 @@ def find_stragglers(times: RoundTimes) -> list[NodeTimes]:
     An edge, a region or the cloud is a straggler if it is busy for longer than any device.
     """
     devices = times.list_devices()
-    inner = max(
+    busiest_parent = max(
         (node for node in times.nodes if not node.is_device),
         key=lambda node: node.busy_s,
         default=None,
     )
-    found = [inner] if inner and inner.busy_s > (devices[0].busy_s if devices else 0) else []
+    slowest_device_s = devices[0].busy_s if devices else 0
+    found = []
+    if busiest_parent and busiest_parent.busy_s > slowest_device_s:
+        found.append(busiest_parent)
     for rank, device in enumerate(devices[:MAX_STRAGGLERS]):
         others = [other.busy_s for other in devices if other is not device]
         ratio = FURTHER_STRAGGLER_RATIO if rank else STRAGGLER_RATIO
@@ -160,7 +163,9 @@ def _describe_shared_process(
 def _describe_times(node: NodeTimes) -> str:
     if node.has_only_response_time:
         return f"it answers in {format_latency(node.busy_s)}"
-    about = "about " * node.is_estimate
+    about = ""
+    if node.is_estimate:
+        about = "about "
     parts = []
     if any(row.compute_s is not None for row in node.rows):
         parts.append(f"computes for {about}{format_latency(node.compute_s)}")
@@ -205,7 +210,8 @@ def _list_own_conditions(
 
     def list_conditions(node: NodeTimes) -> list[str]:
         found = [row.throttled for row in node.rows if row.throttled]
-        found += ["crowded"] * bool(costs.get(node.name, {}).get("crowded"))
+        if costs.get(node.name, {}).get("crowded"):  # other processes keep its CPU busy
+            found.append("crowded")
         return [key for key in ("heat", "voltage", "quota", "crowded") if key in found]
 
     counts = Counter(key for other in others for key in list_conditions(other))

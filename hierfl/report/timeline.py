@@ -1,5 +1,6 @@
 """Renders the timeline of a round: a bar for each node's computing, transfer and waiting.
 
+A lane is one node's line in the timeline, and a segment is a part of its bar.
 The bars are HTML, not SVG, so that names keep their size on a narrow screen.
 """
 
@@ -154,11 +155,13 @@ def _render_figure(times: RoundTimes, notes: Sequence[str]) -> str:
     if left_out := len(times.nodes) - len(drawn):
         notes.append(f"Not drawn: {format_count(left_out, 'faster node')}.")
     names_em = max(0.68 * len(node.name) + 0.8 * depth for node, depth in drawn)
-    many = " many" * (len(drawn) > MAX_BARS_IN_ONE_COLUMN)
+    lanes_classes = "lanes"
+    if len(drawn) > MAX_BARS_IN_ONE_COLUMN:
+        lanes_classes += " many"
     return (
         f'<figure class="timeline"><figcaption>Round {times.number:,}: {escape(length)}'
         f'</figcaption><ul class="legend">{legend}</ul>'
-        f'<div class="lanes{many}" style="--names:{names_em:.1f}em">{lanes}</div>'
+        f'<div class="{lanes_classes}" style="--names:{names_em:.1f}em">{lanes}</div>'
         f'<p class="timeline-note">{escape(" ".join(notes))}</p></figure>'
     )
 
@@ -219,7 +222,11 @@ def _render_lane(node: NodeTimes, depth: int, times: RoundTimes, is_straggler: b
         )
         phases += f'<span style="width:{100 * phase_s / times.seconds:.2f}%">{segments}</span>'
     tip = escape("\n".join([node.name, *map(_describe_row, node.rows)]))
-    classes = "lane" + " inner" * (not node.is_device) + " slow" * is_straggler
+    classes = "lane"
+    if not node.is_device:
+        classes += " inner"
+    if is_straggler:
+        classes += " slow"
     return (
         f'<div class="{classes}" title="{tip}">'
         f'<span style="padding-left:{0.8 * depth:.1f}em">{escape(node.name)}</span>'
@@ -232,7 +239,9 @@ def _list_segments(row: NodeRow) -> list[tuple[list[str], float]]:
     """Return the parts of a row's bar, as (keys of `SEGMENT_LABELS`, seconds above 0)."""
     segments = []
     for kind in ("compute", "transfer", "wait"):
-        classes = [kind, *["estimate"] * (f"{kind}_s" in row.estimated)]
+        classes = [kind]
+        if f"{kind}_s" in row.estimated:
+            classes.append("estimate")
         if kind == "compute" and is_response_time(row):
             classes = ["response"]
         if seconds := clamp_seconds(getattr(row, f"{kind}_s")):
@@ -241,11 +250,16 @@ def _list_segments(row: NodeRow) -> list[tuple[list[str], float]]:
 
 
 def _describe_row(row: NodeRow) -> str:
-    facts = [
-        f"{SEGMENT_LABELS[kind]} {'about ' * bool(marks)}{format_latency(seconds)}"
-        for (kind, *marks), seconds in _list_segments(row)
-    ]
+    facts = []
+    for (kind, *marks), seconds in _list_segments(row):
+        duration = format_latency(seconds)
+        if "estimate" in marks:
+            duration = f"about {duration}"
+        facts.append(f"{SEGMENT_LABELS[kind]} {duration}")
     for column, way in (("bytes_up", "up"), ("bytes_down", "down")):
         if (count := getattr(row, column)) is not None:
-            facts.append(f"{'about ' * (column in row.estimated)}{format_bytes(count)} {way}")
+            size = format_bytes(count)
+            if column in row.estimated:
+                size = f"about {size}"
+            facts.append(f"{size} {way}")
     return f"{row.phase}: {', '.join(facts) or 'unknown'}"

@@ -115,7 +115,9 @@ class AdaptationRecord(BaseModel):
             return ["With privacy, only each device's own log has this comparison."]
         lines = []
         if self.metrics:
-            kinds = ["alone", "common", *["used"] * bool(self.own_model_count)]
+            kinds = ["alone", "common"]
+            if self.own_model_count:  # otherwise the models in use are the common one
+                kinds.append("used")
             metric = f"The {self.describe_metric(kinds)}."
             lines = [self._describe_verdicts(), metric, self._describe_uses()]
         if (missing := self.devices - sum(self.uses.values())) > 0:
@@ -174,4 +176,7 @@ def _join_clauses(clauses: Sequence[str]) -> str:
 
 
 def _format_share(count: int, devices: int) -> str:
-    return f"{count:,} of " * (count < devices) + format_count(devices, "device")
+    all_devices = format_count(devices, "device")
+    if count < devices:
+        return f"{count:,} of {all_devices}"
+    return all_devices

@@ -63,7 +63,10 @@ def move_results_aside(folder: Path, with_checkpoints: bool = False) -> Path:
         OSError: if this fails; each file is then in one of the two folders.
     """
     earlier = copy_results_aside(folder, ())
-    for pattern in (*[RunFiles.CHECKPOINTS] * with_checkpoints, *_RESULT_PATTERNS):
+    patterns = list(_RESULT_PATTERNS)
+    if with_checkpoints:
+        patterns.insert(0, RunFiles.CHECKPOINTS)
+    for pattern in patterns:
         for path in sorted(folder.glob(pattern)):
             target = earlier / path.relative_to(folder)
             target.parent.mkdir(exist_ok=True)

@@ -447,7 +447,11 @@ def _flatten_row(row: JsonRow) -> JsonRow:
 
 
 def _format_cell(value: object) -> str:
-    return f"{value:.4g}" if isinstance(value, float) else "-" if value is None else str(value)
+    if value is None:
+        return "-"
+    if isinstance(value, float):
+        return f"{value:.4g}"
+    return str(value)
 
 
 def _is_number(value: object) -> bool:

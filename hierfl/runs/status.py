@@ -82,7 +82,12 @@ def read_status(run: Path) -> dict[str, Any]:
     """
     check_format_supported(run / RunFiles.CONFIG)
     running = find_lock_holder(run / RunFiles.LOCK) is not None
-    state = "finished" if (run / RunFiles.SUMMARY).exists() else "running" if running else "stopped"
+    if (run / RunFiles.SUMMARY).exists():
+        state = "finished"
+    elif running:
+        state = "running"
+    else:
+        state = "stopped"
     try:
         status = json.loads((run / RunFiles.STATUS).read_bytes())
         if not isinstance(status, dict):

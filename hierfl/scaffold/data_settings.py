@@ -139,7 +139,10 @@ def _choose_target(
     has_class_column = task == "classification" and "class_from" not in data.reader_settings
     if has_class_column and (target := proposed or columns.label):
         classes = join_names(columns.classes.get(target, ()), 6)
-        notes.append(f"`{target}` is the label{', with the classes ' * bool(classes)}{classes}.")
+        if classes:
+            notes.append(f"`{target}` is the label, with the classes {classes}.")
+        else:
+            notes.append(f"`{target}` is the label.")
     elif task == "regression":
         target = proposed or columns.regression_target
         if not data.proposal.data.get("horizon"):

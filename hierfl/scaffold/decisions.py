@@ -68,11 +68,11 @@ def _describe_learning(data: DetectedData, task: str, options: dict[str, Any]) -
     if window := data.proposal.data.get("window"):
         inputs += f", in windows of {window} rows"
     if task == "reconstruction":
-        has_choice = data.columns is not None and not data.proposal.question
-        # With `--task reconstruction`, `--target` names the column that marks anomalies.
-        return f"reconstruct {inputs}, to find unusual samples" + has_choice * (
-            "; --target COLUMN without --task predicts a column instead"
-        )
+        description = f"reconstruct {inputs}, to find unusual samples"
+        if data.columns is not None and not data.proposal.question:
+            # With `--task reconstruction`, `--target` names the column that marks anomalies.
+            description += "; --target COLUMN without --task predicts a column instead"
+        return description
     if task == "next-token":
         return f"predict the next byte of {inputs}"
     if target is not None:

@@ -155,6 +155,16 @@ def find_project_data(
     )
 
 
+def _list_project_files(project: ProjectSettings) -> list[str]:
+    """Return the names of the files that a project gets from the templates."""
+    names = ["topology.yaml", "README.md"]
+    if project.hosts:
+        names.append("hosts.yaml")
+    if project.task == "segmentation":
+        names.append("task.py")
+    return names
+
+
 def create_project(project: ProjectSettings) -> None:
     """Write a federation's files, and print the next commands.
 
@@ -166,8 +176,7 @@ def create_project(project: ProjectSettings) -> None:
     data = project.data
     _check_task_fits_data(data, project.task)
     _check_clusters_hide_votes(project)
-    written = ["topology.yaml", "README.md"]
-    written += ["hosts.yaml"] * project.hosts + ["task.py"] * (project.task == "segmentation")
+    written = _list_project_files(project)
     if existing := [name for name in written if (folder / name).exists()]:
         raise ConfigError("NAME", f"{folder / existing[0]} exists already", "Nothing was written.")
     survey = survey_data(data, project.task) if isinstance(data, DetectedData) else DataSurvey()
@@ -312,7 +321,8 @@ def _render_files(
         values |= adjust_training_to_noise(values) if "epsilon" in privacy else {}
         values["privacy"] = privacy
         comments["privacy"] = [PRIVACY_COMMENTS[privacy["kind"]]]
-        comments["privacy"] += [f"Warning: {RANGES_WARNING}."] * ("ranges" in privacy)
+        if "ranges" in privacy:
+            comments["privacy"].append(f"Warning: {RANGES_WARNING}.")
     if project.boards:
         # Boards neither adapt a model nor leave their gateway, and are not reached by ssh.
         values = {key: value for key, value in values.items() if key not in ("adapt", "failover")}
@@ -363,9 +373,10 @@ def fill_yaml_template(
                 width=98,
             )
         block = re.compile(rf"^{key}:.*\n([ -].*\n)*", re.MULTILINE)
-        found = block.search(template)
-        start, end = found.span() if found else (len(template), len(template))
-        template = template[:start] + "\n" * (not found) + text + template[end:]
+        if found := block.search(template):
+            template = template[: found.start()] + text + template[found.end() :]
+        else:
+            template += "\n" + text
     _check_yaml_round_trip(template, intended)
     return template
 
@@ -393,8 +404,9 @@ def _render_readme(project: ProjectSettings, data: DetectedData | str) -> str:
     if project.repeat:
         text = text.replace("--out runs/first", "--set repeat=null --out runs/first", 1)
     if project.hosts:
-        gateways = "".join(f"--set edges.{i}.gateway=null " for i in range(len(edges)))
-        in_memory = f"--set runtime=memory {gateways * project.boards}"
+        in_memory = "--set runtime=memory "
+        if project.boards:  # the first run is a trial without the boards
+            in_memory += "".join(f"--set edges.{i}.gateway=null " for i in range(len(edges)))
         text = text.replace("--out runs/first", f"{in_memory}--out runs/first", 1)
     else:
         text = text.partition("\n## On your machines")[0]

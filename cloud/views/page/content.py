@@ -162,13 +162,18 @@ def render_charts(history: Sequence[Mapping[str, Any]]) -> dict[str, str]:
     rows: list[dict[str, Any]] = [_extract_chart_row(line) for line in history]
     found = dict.fromkeys(name for row in rows for name in row)
     others = REQUIRED_LINE_KEYS | {"loss", "train_loss", "lr"}
+    # A leading NUL marks the keys that this module adds to a row; they get no chart of their own.
     names = [name for name in found if name not in others and not name.startswith("\0")]
     names.sort(key=lambda name: [*MAIN_METRICS, name].index(name))
     names.insert(1, "loss")
 
     def chart(name: str, x: str, key: str) -> str:
+        columns = [name]
+        if name == "loss":
+            columns.append("train_loss")
+        columns.append(WORST_PREFIX + name)
         series = []
-        for column in [name, *["train_loss"] * (name == "loss"), WORST_PREFIX + name]:
+        for column in columns:
             points = [(row[key], row[column]) for row in rows if row.get(column) is not None]
             if points:
                 series.append(ChartSeries(format_column_label(column.lstrip("\0")), points))

@@ -101,10 +101,13 @@ def propose_table_alarms(
                 "normal_labels; until then, all rows are learnt as normal."
             )
     elif len(features) > 1 and len(counts := _count_labels(features[-1], tables)) == 2:
-        question = (_measure_normal_share(counts) > 0.5) * (
-            f"Is `{features[-1]}` an input, as assumed? If it marks anomalies, name it with "
-            "--task reconstruction --target COLUMN."
-        )
+        # A last column with two values may be a label under an unusual name.
+        is_mostly_normal = _measure_normal_share(counts) > 0.5
+        if is_mostly_normal:
+            question = (
+                f"Is `{features[-1]}` an input, as assumed? If it marks anomalies, name it with "
+                "--task reconstruction --target COLUMN."
+            )
     # The labels come first, since `init` prints only the first reasons.
     excluded = {**reasons, **columns.excluded} | reasons
     return replace(

@@ -96,10 +96,15 @@ def classify_table_columns(
             found = ()
             reason = TIME_REASON
         cells = collect_sample_cells(similar_tables, name)
-        classes |= {name: found} if found else {}
-        left_out |= {name: reason} if reason else {}
-        texts += [name] * (reason == _FREE_TEXT_REASON and _has_sentences(cells))
-        words += [name] * (not reason and is_text_column(cells))
+        if found:
+            classes[name] = found
+        if reason:
+            left_out[name] = reason
+        if reason == _FREE_TEXT_REASON and _has_sentences(cells):
+            texts.append(name)
+        if not reason and is_text_column(cells):
+            words.append(name)
+    # This puts the reasons into the order of the columns.
     left_out = {name: left_out[name] for name in names if name in left_out}
     features = [name for name in names if name not in left_out]
     incomplete = [

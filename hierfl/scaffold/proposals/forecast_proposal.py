@@ -222,7 +222,10 @@ def _choose_cycles(timing: LogTiming) -> list[str]:
 def _choose_window(step_s: float | None, horizon: int) -> int:
     """Return the rows of a window: twice the horizon and, if that is not too long, over a day."""
     day_rows = round(DAY_S / step_s) + 1 if step_s else 0
-    return min(MAX_WINDOW, max(USUAL_WINDOW, 2 * horizon, day_rows * (day_rows <= MAX_WINDOW)))
+    rows = max(USUAL_WINDOW, 2 * horizon)
+    if day_rows <= MAX_WINDOW:
+        rows = max(rows, day_rows)
+    return min(MAX_WINDOW, rows)
 
 
 def _fit_window(wanted: int, horizon: int, lengths: Sequence[int]) -> int:

@@ -89,9 +89,11 @@ def propose_sound_settings(found: FoundFiles) -> ReaderProposal:
     seconds = max(MIN_PROPOSED_SECONDS, longest) if longest <= MAX_WHOLE_CLIP_SECONDS else 1.0
     classes = join_names(list_classes(files, rules[0]), 6)
     choices = [_describe_choice(files, rule) for rule in rules]
-    question = f"which are the classes? Give {' or '.join(choices)}" * (len(rules) > 1)
-    if question and rules[0] == "folder" and not found.devices and not found.train:
-        question += "; with classes from names, the folders are devices"
+    question = ""
+    if len(rules) > 1:
+        question = f"which are the classes? Give {' or '.join(choices)}"
+        if rules[0] == "folder" and not found.devices and not found.train:
+            question += "; with classes from names, the folders are devices"
     settings |= {"seconds": seconds, "class_from": rules[0]}
     if need_absolute_levels(files, Sound(**settings)):
         levels_note = "These classes differ in loudness or tilt: keep the microphones and gains."
