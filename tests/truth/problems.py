@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
@@ -102,9 +103,16 @@ class Problem:
         case: the values of the features.
         notation: how the data are written.
         is_noise: whether targets and readings are all independent, so that nothing can be learnt.
+        rows: the length of each log; by default, enough to make the problem easy.
     """
 
-    def __init__(self, case: Case, notation: Notation = Notation(), is_noise: bool = False) -> None:
+    def __init__(
+        self,
+        case: Case,
+        notation: Notation = Notation(),
+        is_noise: bool = False,
+        rows: int | None = None,
+    ) -> None:
         self.case = case
         self.task = case["task"]
         self.notation = notation
@@ -131,12 +139,21 @@ class Problem:
         self.is_shared = case["partition"] != "own"
         if self.is_shared:
             self.cloud_has_data = case["evaluate_at"] != "devices" and case["personal"] == "off"
-        self.rows = NOISY_ROWS * (1 + self.is_shared) if is_noisy(case) else ROWS
         self.devices = sorted(name for names in list_clusters(case).values() for name in names)
+        self.rows = rows or self._choose_row_count()
         names = dict.fromkeys(("pi-1", "pi-2", "pi-3", "cloud", NEW, *self.devices))
         self.logs = {name: self._draw_log(name, seed) for seed, name in enumerate(names)}
         if self.is_shared:
             self.logs |= {name: self.logs[SHARED] for name in names if name != NEW}
+
+    def _choose_row_count(self) -> int:
+        if is_noisy(self.case):
+            return NOISY_ROWS * (1 + self.is_shared)
+        if self.is_shared and self.case["personal"] == "on":
+            # A personal layer learns from one device's share alone, so shares must not shrink when
+            # a case needs more than three devices. test_small_shares.py shows what happens then.
+            return ROWS * math.ceil(len(self.devices) / 3)
+        return ROWS
 
     def _draw_log(self, name: str, seed: int) -> Log:
         rng = np.random.default_rng(seed)

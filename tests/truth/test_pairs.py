@@ -197,6 +197,18 @@ def test_each_case_has_all_properties(case, tmp_path, launchers, caplog):
     assert "scores too well" not in caplog.text
 
 
+@pytest.mark.medium
+@ALLOW_WARNINGS_OF_FEATURES
+@allow_warnings(NO_BETTER_THAN_BASELINE)  # one of the runs has noise as its labels
+def test_personal_layers_on_the_smallest_shares_have_all_properties(tmp_path, launchers):
+    """Six devices share one log, and windows with a missing value are dropped from it."""
+    choices = parse_choices(
+        "container=gzip window=on partition=function missing=drop personal=on evaluate_at=devices "
+        "repeat=on mobility=on regions=on batch_sizes=on privacy=secure-sum"
+    )
+    check_properties(make_plain_case(choices), tmp_path, launchers, with_onnx=False)
+
+
 @pytest.mark.some(16)
 @pytest.mark.parametrize("pair", REFUSED, ids=lambda pair: describe_case(dict(sorted(pair))))
 def test_a_pair_that_cannot_work_is_refused_by_name(pair, tmp_path, launchers):
