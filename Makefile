@@ -13,7 +13,7 @@ FAST := tests/unit/cli tests/unit/codecs tests/unit/config tests/unit/numerics t
 	tests/unit/test_doctests.py tests/link/test_golden.py
 PRODUCT := hierfl clients cloud deploy edge examples
 # The short benchmarks; benchmarks/README.md describes the others.
-BENCHMARKS := step vote demo engine
+BENCHMARKS := speed.step speed.vote speed.demo flower_apps.engine
 
 export FLWR_TELEMETRY_ENABLED := 0
 unexport PYTHONDONTWRITEBYTECODE   # otherwise each process compiles all modules again
@@ -237,8 +237,8 @@ bench: $(STAMP)
 
 # Comparison with other frameworks, each in its own environment.
 bench-peers: $(STAMP) build/peers/nvflare/installed
-	$(BIN)/python -m benchmarks.peers --nvflare build/peers/nvflare/bin/python
-	$(BIN)/python -m benchmarks.peer_trees --nvflare build/peers/nvflare/bin/python
+	$(BIN)/python -m benchmarks.flower_apps.peers --nvflare build/peers/nvflare/bin/python
+	$(BIN)/python -m benchmarks.flower_apps.peer_trees --nvflare build/peers/nvflare/bin/python
 
 build/peers/nvflare/installed:
 	@test -x build/peers/nvflare/bin/python || $(PYTHON) -m venv build/peers/nvflare

@@ -32,7 +32,7 @@ MEASUREMENT_S = 3.0
 
 EDGE_TIME_PER_BALLOT_S = 0.9e-3
 """An edge's time per device and step, with the exchange over loopback, as measured by
-`benchmarks.step` on a machine that is much faster than a Raspberry Pi."""
+`benchmarks.speed.step` on a machine that is much faster than a Raspberry Pi."""
 
 
 @dataclass(frozen=True)

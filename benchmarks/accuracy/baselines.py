@@ -1,11 +1,12 @@
-"""Compares one bit with float32, with the same search for the learning rate of every method.
+r"""Compares one bit with float32, with the same search for the learning rate of every method.
 
 The search tries a first rate, half of it and twice it, and goes on by factors of 2 until the best
 rate has a worse one on each side. It uses the first seed, and the accuracy on a tenth of the
 training set, on which no method trains. The table has the test accuracy at the rate so chosen.
 
-    python -m benchmarks.baselines fashion-mnist --out runs/baselines
-    python -m benchmarks.baselines text --splits iid --set data.root=FOLDER --out runs/baselines
+    python -m benchmarks.accuracy.baselines fashion-mnist --out runs/baselines
+    python -m benchmarks.accuracy.baselines text --splits iid --set data.root=FOLDER \
+        --out runs/baselines
 
 A text's folder has train.txt and test.txt. Finished runs in --out are not repeated.
 """
@@ -22,13 +23,13 @@ from typing import NamedTuple
 
 from safetensors.torch import load_file
 
-from benchmarks._float_loops import (
+from benchmarks.accuracy.float_loops import (
     PlainProblem,
     train_pooled_adamw,
     train_tree_lion,
     train_tree_sgd,
 )
-from benchmarks._tree import SETS
+from benchmarks.accuracy.tree import SETS
 from hierfl.cloud.views.base import View
 from hierfl.config import CLOUD, load_config
 from hierfl.deploy.launcher.in_process import run_with_loaded_data

@@ -1,6 +1,6 @@
 """How unequal batch sizes change what is learnt in the same number of steps.
 
-    python -m benchmarks.batch_sizes [--rounds 10] [--seeds 1 2 3]
+    python -m benchmarks.accuracy.batch_sizes [--rounds 10] [--seeds 1 2 3]
 
 Two edges of four devices train an MLP on Fashion-MNIST, at each algorithm's default rate. Each
 cell is the mean test accuracy in percent, with the lowest and the highest of the seeds.
@@ -21,7 +21,7 @@ BATCH_SIZES = ((32, 32, 32, 32), (128, 64, 64, 12), (128, 64, 64, 2), (128, 2, 2
 
 PARTITIONS = {"IID": {"kind": "iid"}, "Dirichlet 0.3": {"kind": "dirichlet", "alpha": 0.3}}
 
-MODELS = {"MLP": "mlp", "MLP with BatchNorm": "benchmarks.batch_sizes:make_batch_norm_mlp"}
+MODELS = {"MLP": "mlp", "MLP with BatchNorm": "benchmarks.accuracy.batch_sizes:make_batch_norm_mlp"}
 
 ROWS = (
     ("hier-signsgd", "IID", "MLP"),
@@ -58,7 +58,7 @@ def measure_accuracy(
 
 def main() -> None:
     """Print a Markdown table with a row for each setting, and a column for each set of sizes."""
-    parser = argparse.ArgumentParser(prog="benchmarks.batch_sizes")
+    parser = argparse.ArgumentParser(prog="benchmarks.accuracy.batch_sizes")
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     arguments = parser.parse_args()

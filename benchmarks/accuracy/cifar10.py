@@ -1,12 +1,12 @@
 """Trains a ResNet on CIFAR-10 with one bit and with float32, as a topology and as a Flower app.
 
-    python -m benchmarks.cifar10 [--pictures FOLDER] [--seeds 1 2 3]
+    python -m benchmarks.accuracy.cifar10 [--pictures FOLDER] [--seeds 1 2 3]
 
 All methods have the same network, partitions, augmentation, schedule and number of gradients. Each
-gets the search of `benchmarks.baselines` for its learning rate: on IID data with the first seed, in
-runs of a tenth of the rounds, scored on a tenth of the training set on which nothing trains. Only
-the final models see the test set. Finished runs in --out are not repeated, so delete that folder
-after a change of the code.
+gets the search of `benchmarks.accuracy.baselines` for its learning rate: on IID data with the first
+seed, in runs of a tenth of the rounds, scored on a tenth of the training set on which nothing
+trains. Only the final models see the test set. Finished runs in --out are not repeated, so delete
+that folder after a change of the code.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from benchmarks._cifar_runs import (
+from benchmarks.accuracy.baselines import search_rate
+from benchmarks.accuracy.cifar_runs import (
     DEVICES,
     EDGES,
     TrainedModel,
@@ -37,8 +38,7 @@ from benchmarks._cifar_runs import (
     train_topology,
     train_with_exact_means,
 )
-from benchmarks._stored_results import Result, load_or_measure
-from benchmarks.baselines import search_rate
+from benchmarks.common.stored_results import Result, load_or_measure
 from hierfl.experiments.table import compute_mean_and_std, format_mean_and_std
 from hierfl.experiments.table_formats import format_markdown_table
 from hierfl.process.heap import keep_freed_memory

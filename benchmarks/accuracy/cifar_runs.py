@@ -1,4 +1,4 @@
-"""The runs of `benchmarks.cifar10`: the ResNet of examples/cifar10, trained in several ways.
+"""The runs of `cifar10.py`: the ResNet of examples/cifar10, trained in several ways.
 
 Each way reads the same files and returns the final weights, which plain PyTorch then scores.
 """

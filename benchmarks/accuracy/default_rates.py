@@ -3,7 +3,7 @@
 The tree has 4 edges with 5 devices each; runs have 600 steps with batch size 32, in memory. Each
 run has its own folder, and finished runs are not repeated.
 
-    python -m benchmarks.accuracy --model mlp --jobs 2 --out runs/accuracy-mlp
+    python -m benchmarks.accuracy.default_rates --model mlp --jobs 2 --out runs/accuracy-mlp
 
 With `--lr`, the learning rates are multiples of the defaults, and models are evaluated on the
 validation set instead of the test set. The defaults were chosen in this way.
@@ -18,7 +18,7 @@ from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks._tree import SETS
+from benchmarks.accuracy.tree import SETS
 from hierfl.config import load_config
 from hierfl.experiments.comparison import BUILT_IN_SPLITS, resolve_partitions
 from hierfl.experiments.table import (

@@ -1,6 +1,7 @@
-"""Few images: a `cnn` from nothing, a linear layer behind an encoder, and a whole ResNet-18.
+r"""Few images: a `cnn` from nothing, a linear layer behind an encoder, and a whole ResNet-18.
 
-    python -m benchmarks.few_images [--ways cnn encoder whole] [--samples 10 40 200] [--seeds 1 2 3]
+    python -m benchmarks.accuracy.few_images [--ways cnn encoder whole] [--samples 10 40 200] \
+        [--seeds 1 2 3]
 
 Five devices have their own images of Fashion-MNIST, and the cloud 1,000 of the test set. It needs
 the extra `pretrained`. The time is CPU time, for the gradient of one device.
@@ -91,7 +92,7 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     given = parser.parse_args()
     configure_torch()
-    add_search_folder(Path(__file__).parents[1] / "examples" / "models")
+    add_search_folder(Path(__file__).parents[2] / "examples" / "models")
     print("| way | images per device | accuracy, % | gradient, ms | ballot, bytes |")
     for way in given.ways:
         for samples in given.samples:

@@ -1,4 +1,4 @@
-"""Training in float32, in plain PyTorch loops: the baselines of `benchmarks.baselines`.
+"""Training in float32, in plain PyTorch loops: the baselines of `benchmarks.accuracy.baselines`.
 
 hierfl provides the samples, their partition, the initial model and the learning rate of each round.
 Every method computes as many gradients of samples as the topology's devices do together.

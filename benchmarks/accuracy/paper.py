@@ -1,11 +1,11 @@
 """Tests the claims of arXiv 2602.02355 on Fashion-MNIST, and draws accuracy against bytes.
 
-    python -m benchmarks.paper --out runs/paper
+    python -m benchmarks.accuracy.paper --out runs/paper
 
 Each algorithm runs on each partition with a small and a large batch. Every setting gets the search
-of `benchmarks.baselines` for its learning rate: with the first seed, on a tenth of the training set
-on which nothing trains. All seeds then run at that rate, and are scored on the test set. No
-algorithm has momentum. Finished runs in --out are not repeated.
+of `benchmarks.accuracy.baselines` for its learning rate: with the first seed, on a tenth of the
+training set on which nothing trains. All seeds then run at that rate, and are scored on the test
+set. No algorithm has momentum. Finished runs in --out are not repeated.
 """
 
 from __future__ import annotations
@@ -20,9 +20,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from benchmarks._float_loops import PlainProblem
-from benchmarks._stored_results import Result, load_or_measure
-from benchmarks.baselines import (
+from benchmarks.accuracy.baselines import (
     COMMON_SETS,
     SPLITS,
     TASKS,
@@ -30,6 +28,8 @@ from benchmarks.baselines import (
     search_rate,
     train_with_hierfl,
 )
+from benchmarks.accuracy.float_loops import PlainProblem
+from benchmarks.common.stored_results import Result, load_or_measure
 from hierfl.config import load_config
 from hierfl.experiments.table import compute_mean_and_std, format_mean_and_std
 from hierfl.experiments.table_formats import format_markdown_table

@@ -1,6 +1,6 @@
-"""Runs `hierfl run` with a proxy for each child: `_wired_launch DIR CHILD=ADDRESS...`.
+"""Runs `hierfl run` with a proxy for each child: `wired_launch DIR CHILD=ADDRESS...`.
 
-DIR has the configuration; the proxies (`benchmarks._wires`) forward to the addresses in it.
+DIR has the configuration; the proxies (`benchmarks.common.wires`) forward to the addresses in it.
 """
 
 from __future__ import annotations

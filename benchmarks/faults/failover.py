@@ -1,6 +1,6 @@
 """The pause that a failover costs: the longest round of a run in which an edge is lost.
 
-    python -m benchmarks.failover [--after 10] [--heartbeat 10]
+    python -m benchmarks.faults.failover [--after 10] [--heartbeat 10]
 
 The edge is killed, which closes its connections, or stopped, which is as silent as a power cut.
 """
@@ -18,8 +18,8 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks._soak_folder import ENVIRONMENT, last_round, metrics
-from benchmarks._soak_nodes import find_process, living, send
+from benchmarks.common.run_folder import ENVIRONMENT, last_round, metrics
+from benchmarks.common.run_nodes import find_process, living, send
 
 FAULTS = {"killed": signal.SIGKILL, "stopped": signal.SIGSTOP}
 ROUNDS_BEFORE = 10
@@ -72,7 +72,7 @@ def measure_pause(fault: str, after: float, heartbeat: float) -> str:
 
 def main() -> None:
     """Print the pause for each kind of fault."""
-    parser = argparse.ArgumentParser(prog="benchmarks.failover")
+    parser = argparse.ArgumentParser(prog="benchmarks.faults.failover")
     parser.add_argument("--after", type=float, default=10.0, help="failover.after")
     parser.add_argument("--heartbeat", type=float, default=10.0, help="quorum.heartbeat")
     asked = parser.parse_args()

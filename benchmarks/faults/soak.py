@@ -5,7 +5,7 @@ part in complete rounds again. Then the memory and the open files of each proces
 compared with those in earlier calm phases. At the end, the launcher is killed, and the cloud's last
 checkpoint is compared with a run in one process without faults.
 
-    python -m benchmarks.soak [--seconds 600] [--seed 1] [--dataset digits] [--topology FILE]
+    python -m benchmarks.faults.soak [--seconds 600] [--seed 1] [--dataset digits] [--topology FILE]
                               [--failover]
 
 The test checks that no round is lost, that the model has the same bits as in the run without
@@ -34,7 +34,10 @@ from dataclasses import dataclass, field
 from itertools import count, islice
 from pathlib import Path
 
-from benchmarks._soak_faults import (
+from benchmarks.common.run_folder import ENVIRONMENT, faults, last_round, metrics, undisturbed
+from benchmarks.common.run_nodes import Life, Node, find_process, living, sample, send
+from benchmarks.common.wires import Wire
+from benchmarks.faults.soak_faults import (
     FAILOVER_AFTER_S,
     HEARTBEAT_S,
     FaultInjector,
@@ -42,10 +45,7 @@ from benchmarks._soak_faults import (
     ends,
     schedule,
 )
-from benchmarks._soak_folder import ENVIRONMENT, faults, last_round, metrics, undisturbed
-from benchmarks._soak_nodes import Life, Node, find_process, living, sample, send
-from benchmarks._soak_report import Findings, broken, table
-from benchmarks._wires import Wire
+from benchmarks.faults.soak_report import Findings, broken, table
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.config import CLOUD, Config, load_config
@@ -178,7 +178,7 @@ async def launched(config: Config, out: Path) -> AsyncIterator[Soak]:
     dials = [f"{child}={await wire.open()}" for child, wire in wires.items()]
     with (out / LOG).open("wb") as log:
         launcher = subprocess.Popen(  # noqa: ASYNC220  (nothing else runs yet)
-            [sys.executable, "-m", "benchmarks._wired_launch", str(out), *dials],
+            [sys.executable, "-m", "benchmarks.common.wired_launch", str(out), *dials],
             stdout=log,
             stderr=log,
             env=ENVIRONMENT,
@@ -275,7 +275,7 @@ def federation(
 
 def main() -> int:
     """Run the soak test, print the table, and return the exit code."""
-    parser = argparse.ArgumentParser(prog="benchmarks.soak")
+    parser = argparse.ArgumentParser(prog="benchmarks.faults.soak")
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--seed", type=int, default=1, help="the seed of the faults")
     parser.add_argument("--topology", type=Path, help="default: the demo's")

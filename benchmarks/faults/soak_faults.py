@@ -16,8 +16,8 @@ from typing import NamedTuple
 import numpy as np
 import psutil
 
-from benchmarks._soak_nodes import find_process, living, send
-from benchmarks._wires import Wire
+from benchmarks.common.run_nodes import find_process, living, send
+from benchmarks.common.wires import Wire
 
 KINDS = {"kill": 0.12, "restart": 0.08, "stop": 0.4, "disconnect": 0.4}
 """The probabilities of the faults. kill: SIGKILL; restart: SIGTERM; stop: SIGSTOP, and SIGCONT some

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from benchmarks._soak_nodes import Life, Node
+from benchmarks.common.run_nodes import Life, Node
 from hierfl.config import Config
 from hierfl.link.traffic import FaultCounts
 

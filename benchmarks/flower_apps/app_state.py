@@ -3,7 +3,7 @@
 One node, as on a disk of its own, trains first without a state and then with one that changes in
 each round. Printed are the median rounds, and the time in which this disk syncs as many bytes.
 
-    python -m benchmarks.app_state --parameters 62_006 1_000_000 11_200_000
+    python -m benchmarks.flower_apps.app_state --parameters 62_006 1_000_000 11_200_000
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ name = "state"
 version = "1.0.0"
 [tool.flwr.app]
 publisher = "hierfl"
-components = {{serverapp = "_state_app:server", clientapp = "_state_app:client"}}
+components = {{serverapp = "state_app:server", clientapp = "state_app:client"}}
 config = {{parameters = {parameters}, rounds = {rounds}}}
 """
 
@@ -36,7 +36,7 @@ def measure_rounds(folder: Path, parameters: int, rounds: int) -> list[float]:
     """Return the median seconds of a round without a state, and with one."""
     app = folder / "app"
     app.mkdir()
-    shutil.copy(Path(__file__).with_name("_state_app.py"), app)
+    shutil.copy(Path(__file__).with_name("state_app.py"), app)
     (app / "pyproject.toml").write_text(PROJECT.format(parameters=parameters, rounds=rounds))
     command = [sys.executable, "-m", "hierfl", "flower", "run", "app", "--nodes=1", "--out=run"]
     subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL)

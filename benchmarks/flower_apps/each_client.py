@@ -4,7 +4,7 @@ Each site has a process with its clients, and an edge. Printed are the median ro
 two, the CPU seconds per round by kind of process, the peak memory of the server and the edges, and
 the bytes between the sites and the top edge.
 
-    python -m benchmarks.each_client --clients 100 --train-seconds 0
+    python -m benchmarks.flower_apps.each_client --clients 100 --train-seconds 0
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from statistics import median
 
 import numpy as np
 
-from benchmarks._memory import read_peak_bytes
+from benchmarks.common.process_memory import read_peak_bytes
 from hierfl.process.ports import PortReservations, wait_until_listening
 from tests.system.harness import ENVIRONMENT
 
-SCRIPTS = Path(__file__).with_name("_each_client_scripts.py")
+SCRIPTS = Path(__file__).with_name("each_client_scripts.py")
 
 WAYS = {"flower": [], "each-client": ["--each-client"], "one-bit": ["--each-client", "--one-bit"]}
 

@@ -1,7 +1,7 @@
-"""The plain Flower server and clients of `benchmarks.each_client`.
+"""The plain Flower server and clients of `benchmarks.flower_apps.each_client`.
 
-python _each_client_scripts.py server ADDRESS CLIENTS PARAMETERS ROUNDS WORKERS
-python _each_client_scripts.py clients ADDRESS FIRST COUNT SECONDS
+python each_client_scripts.py server ADDRESS CLIENTS PARAMETERS ROUNDS WORKERS
+python each_client_scripts.py clients ADDRESS FIRST COUNT SECONDS
 """
 
 import json

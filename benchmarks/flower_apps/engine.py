@@ -6,7 +6,7 @@ idle engine uses the CPU: FLWR_SUPEREXEC_TASK_POLL_INTERVAL sets how often it po
 are medians over the runs; the step time of a run is the median over its rounds, so that other load
 on the machine has little effect.
 
-    python -m benchmarks.engine
+    python -m benchmarks.flower_apps.engine
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks._memory import pss
+from benchmarks.common.process_memory import pss
 from tests.system.engine import Engine, ancestors, engine, seen
 from tests.system.harness import line_with, nodes, started
 

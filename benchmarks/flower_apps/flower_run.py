@@ -7,7 +7,7 @@ command can avoid. Printed are the medians of the seconds of each whole command,
 last line to its exit, and of the CPU seconds that it has used with all of its processes
 that it has waited for. Flower's simulation needs the package `ray`.
 
-    python -m benchmarks.flower_run --nodes 10 --turns 3
+    python -m benchmarks.flower_apps.flower_run --nodes 10 --turns 3
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from typing import NamedTuple
 from tests.system.harness import ENVIRONMENT
 from tests.system.superlink import EXAMPLE, tool
 
-POLLING_FLOWER = Path(__file__).parents[1] / "tests" / "polling_flower"
+POLLING_FLOWER = Path(__file__).parents[2] / "tests" / "polling_flower"
 """With this folder on PYTHONPATH, `Strategy.start` pushes and polls."""
 
 
@@ -60,7 +60,7 @@ def main() -> None:
         "import": ([sys.executable, "-c", imports], []),
     }
     if importlib.util.find_spec("ray"):
-        script = str(Path(__file__).with_name("_peer_flower_simulation.py"))
+        script = str(Path(__file__).with_name("peer_flower_simulation.py"))
         simulation = [sys.executable, script, str(EXAMPLE), nodes, rounds]
         commands["Flower's simulation"] = (simulation, [])
     timings: dict[str, list[Timing]] = {name: [] for name in commands}

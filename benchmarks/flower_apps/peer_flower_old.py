@@ -1,6 +1,6 @@
-"""The round trip of `benchmarks.peers` with Flower's deprecated `start_server`/`start_client`.
+"""The round trip of `peers.py` with Flower's deprecated `start_server`/`start_client`.
 
-python _peer_flower_old.py server ADDRESS ROUNDS RESULTS NODES PARAMETERS | client ADDRESS
+python peer_flower_old.py server ADDRESS ROUNDS RESULTS NODES PARAMETERS | client ADDRESS
 """
 
 import json

@@ -1,4 +1,4 @@
-"""`benchmarks.flower_run` in Flower's simulation: python FILE APP_FOLDER NODES ROUNDS."""
+"""`flower_run.py` in Flower's simulation: python FILE APP_FOLDER NODES ROUNDS."""
 
 import sys
 import tomllib

@@ -1,6 +1,6 @@
-"""The round trip of `benchmarks.peers` with NVFlare: a controller and two client processes.
+"""The round trip of `peers.py` with NVFlare: a controller and two client processes.
 
-python _peer_nvflare.py ROUNDS RESULTS FOLDER    (with NVFlare's Python)
+python peer_nvflare.py ROUNDS RESULTS FOLDER    (with NVFlare's Python)
 """
 
 import json

@@ -1,6 +1,6 @@
-"""The tree of `benchmarks.peer_trees` with NVFlare: a server, relays, and clients below them.
+"""The tree of `peer_trees.py` with NVFlare: a server, relays, and clients below them.
 
-python _peer_nvflare_tree.py RELAYS CLIENTS ROUNDS RESULTS FOLDER    (with NVFlare's Python)
+python peer_nvflare_tree.py RELAYS CLIENTS ROUNDS RESULTS FOLDER    (with NVFlare's Python)
 
 CLIENTS is the number of clients of each relay. All are processes on this machine; a job starts one
 more at each client.
@@ -12,9 +12,9 @@ import sys
 import time
 from pathlib import Path
 
-from _peer_nvflare import Echo, Trips, set_interval
 from nvflare.fuel.flare_api.flare_api import new_secure_session
 from nvflare.job_config.api import FedJob
+from peer_nvflare import Echo, Trips, set_interval
 
 LIMIT_S = 1200
 

@@ -5,7 +5,7 @@ all clients, which return them unchanged. Printed are the time from the start of
 to the end of the first round, the median round, and the largest proportional set size of all
 processes.
 
-    python -m benchmarks.peer_trees --nvflare build/peers/nvflare/bin/python --clients 4
+    python -m benchmarks.flower_apps.peer_trees --nvflare build/peers/nvflare/bin/python --clients 4
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
-from benchmarks._memory import pss_of_commands
-from benchmarks.peers import APP, HERE, app_config, results_file, run_to_end
+from benchmarks.common.process_memory import pss_of_commands
+from benchmarks.flower_apps.peers import APP, HERE, app_config, results_file, run_to_end
 from tests.system.superlink import tool
 
 RELAYS = 6
@@ -47,7 +47,7 @@ def main() -> None:
                 command += ["--run-config", app_config(folder, ROUNDS)]
             else:
                 python = str(chosen.nvflare.absolute())
-                script = HERE / "_peer_nvflare_tree.py"
+                script = HERE / "peer_nvflare_tree.py"
                 numbers = map(str, (RELAYS, chosen.clients, ROUNDS))
                 command = [python, str(script), *numbers, results_file(folder), str(folder)]
             began = time.monotonic()

@@ -5,7 +5,7 @@ Deployment Runtime (a SuperLink and two SuperNodes, with a polling interval of 0
 deprecated `start_server`; and NVFlare's simulator with client processes. Nodes return the model
 unchanged. The time of a round is that between the ends of two rounds; the first is left out.
 
-    python -m benchmarks.peers --nvflare build/peers/nvflare/bin/python
+    python -m benchmarks.flower_apps.peers --nvflare build/peers/nvflare/bin/python
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def start_server(
     """Measure Flower's deprecated `start_server`, with one stream per client."""
     (port,) = reserve_ports(1)
     address = f"127.0.0.1:{port}"
-    script = str(HERE / "_peer_flower_old.py")
+    script = str(HERE / "peer_flower_old.py")
     with ExitStack() as running:
 
         def start(*arguments: str) -> subprocess.Popen[bytes]:
@@ -113,7 +113,7 @@ def start_server(
 
 def nvflare(folder: Path, python: Path) -> list[float]:
     """Measure NVFlare's simulator."""
-    script = HERE / "_peer_nvflare.py"
+    script = HERE / "peer_nvflare.py"
     return run_to_end(
         [str(python), str(script), "20", results_file(folder), str(folder / "work")], folder
     )

@@ -4,7 +4,7 @@ A server sends a model to all nodes, which return it unchanged. Both run by turn
 median of all rounds but each first, the time that a tenth of them stays below, which other work on
 the machine changes least, and the ratios of both.
 
-    python -m benchmarks.round_trip --nodes 10 --parameters 10_000_000
+    python -m benchmarks.flower_apps.round_trip --nodes 10 --parameters 10_000_000
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 from statistics import median, quantiles
 
-from benchmarks.peers import PARAMETERS, hierfl, milliseconds, start_server
+from benchmarks.flower_apps.peers import PARAMETERS, hierfl, milliseconds, start_server
 
 
 def main() -> None:

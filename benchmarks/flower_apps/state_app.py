@@ -1,4 +1,4 @@
-"""The Flower app of `benchmarks.app_state`; its node has a state in the second half of the run."""
+"""The Flower app of `app_state.py`; its node has a state in the second half of the run."""
 
 from __future__ import annotations
 

@@ -1,12 +1,14 @@
-"""Measures the accuracy and the bytes of Flower's strategies with compression: results.md.
+r"""Measures the accuracy and the bytes of Flower's strategies with compression: results.md.
 
 The nodes run in this process, behind Flower's strategies and the same wrappers and mod as on
 SuperNodes. Their shares of the classes are drawn at random. A saving counts the payload
 of both directions, with the first model. `float16` and `int8` round each array of each message.
 
-    python -m benchmarks.onebit --setting autoencoder friedman --method float32 compress onebit
-    python -m benchmarks.onebit --setting mlp lenet-sampled --method float32 onebit --seeds 1 2
-    python -m benchmarks.onebit --speed
+    python -m benchmarks.flower_compression.onebit --setting autoencoder friedman \
+        --method float32 compress onebit
+    python -m benchmarks.flower_compression.onebit --setting mlp lenet-sampled \
+        --method float32 onebit --seeds 1 2
+    python -m benchmarks.flower_compression.onebit --speed
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The Flower app of `benchmarks.vote_quality`: each node trains one epoch with a new optimizer."""
+"""The Flower app of `vote_quality.py`: each node trains one epoch with a new optimizer."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The bytes and the time that `--votes-per-round 8` adds to rounds of one epoch on CIFAR-10.
 
-    python -m benchmarks.vote_cost [bytes] [time] [--pictures FOLDER] [--turns 3]
+    python -m benchmarks.flower_compression.vote_cost [bytes] [time] [--pictures FOLDER] [--turns 3]
 
 `bytes` counts the kernel's IP packets between eight nodes and their two edges, and needs root.
 `time` has only two nodes, each with an eighth of the pictures and an idle core: more nodes than
@@ -21,11 +21,11 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks._capture import capture_packets, count_port_bytes
-from benchmarks._cifar_runs import DEVICES, EDGES, EXAMPLE, make_data
-from benchmarks._wires import Wire
-from benchmarks.cifar10 import store_pictures
-from benchmarks.vote_speed import format_ratios
+from benchmarks.accuracy.cifar10 import store_pictures
+from benchmarks.accuracy.cifar_runs import DEVICES, EDGES, EXAMPLE, make_data
+from benchmarks.common.capture import capture_packets, count_port_bytes
+from benchmarks.common.wires import Wire
+from benchmarks.flower_compression.vote_speed import format_ratios
 from hierfl.config import Config, make_config
 from hierfl.planning.plan import resolve_config
 from hierfl.units import format_bytes
@@ -61,7 +61,7 @@ async def time_rounds(config: Config, round_trip_s: float = 0) -> float:
     async with AsyncExitStack() as stack:
         out = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         (out / "config.yaml").write_text(config.to_yaml())
-        command = [sys.executable, "-m", "benchmarks._wired_launch", str(out)]
+        command = [sys.executable, "-m", "benchmarks.common.wired_launch", str(out)]
         if round_trip_s:
             for name in config.tree.devices:
                 wire = Wire(config.address_of(config.tree.parent_of(name)), round_trip_s / 2)

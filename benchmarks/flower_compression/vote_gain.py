@@ -1,11 +1,12 @@
-"""The rounds that `--votes-per-round 8 --compress` saves the CIFAR-10 example.
+r"""The rounds that `--votes-per-round 8 --compress` saves the CIFAR-10 example.
 
-    python -m benchmarks.vote_gain [--pictures FOLDER] [--samples 8000] [--seeds 1]
+    python -m benchmarks.flower_compression.vote_gain [--pictures FOLDER] [--samples 8000] \
+        [--seeds 1]
 
 Two edges of four nodes train for ten rounds of three epochs, under Dirichlet 0.3. Both ways get the
-search of `benchmarks.baselines` for their rate, in whole runs of the first seed, scored on held-out
-training pictures. The table has the test accuracy after each round. Finished runs in --out are not
-repeated, so delete that folder after a change of the code.
+search of `benchmarks.accuracy.baselines` for their rate, in whole runs of the first seed, scored on
+held-out training pictures. The table has the test accuracy after each round. Finished runs in --out
+are not repeated, so delete that folder after a change of the code.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks._cifar_runs import DEVICES, TrainingJob, make_data, model, task, train_app
-from benchmarks._stored_results import Result, load_or_measure
-from benchmarks.baselines import search_rate
-from benchmarks.cifar10 import ALPHAS, prepare_worker, store_pictures
+from benchmarks.accuracy.baselines import search_rate
+from benchmarks.accuracy.cifar10 import ALPHAS, prepare_worker, store_pictures
+from benchmarks.accuracy.cifar_runs import DEVICES, TrainingJob, make_data, model, task, train_app
+from benchmarks.common.stored_results import Result, load_or_measure
 from hierfl.experiments.table_formats import format_markdown_table
 from tests.system.harness import metrics
 

@@ -1,6 +1,6 @@
-"""A process of `benchmarks.vote_speed`. A node prints its seconds per step, and its peak memory.
+"""A process of `vote_speed.py`. A node prints its seconds per step, and its peak memory.
 
-python -m benchmarks._vote_node WAY ADDRESS RANK NODES STEPS
+python -m benchmarks.flower_compression.vote_node WAY ADDRESS RANK NODES STEPS
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from torch import distributed, nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 
 import hierfl
-from benchmarks._memory import read_peak_bytes
-from benchmarks._plain_cnn import build
+from benchmarks.common.process_memory import read_peak_bytes
+from benchmarks.speed.plain_cnn import build
 from hierfl.optim import SignSGD, vote
 from hierfl.process.heap import keep_freed_memory
 

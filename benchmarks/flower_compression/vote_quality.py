@@ -1,6 +1,6 @@
 """A Flower app's score as it is, with each kind of vote, and with `SignSGD` as its optimizer.
 
-    python -m benchmarks.vote_quality [SETTING ...] [--seeds 3]
+    python -m benchmarks.flower_compression.vote_quality [SETTING ...] [--seeds 3]
 
 Each cell is the mean and the standard deviation of real runs with 2 edges of 4 nodes. Finished runs
 in --out are not repeated, so delete that folder after a change of the code.
@@ -19,8 +19,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from benchmarks._stored_results import Result, load_or_measure
-from benchmarks.onebit import load_images
+from benchmarks.common.stored_results import Result, load_or_measure
+from benchmarks.flower_compression.onebit import load_images
 from hierfl.experiments.table_formats import format_markdown_table
 from tests.system.flower_apps import write_app
 from tests.system.harness import hierfl, summary
@@ -70,7 +70,7 @@ def load_samples(model: str) -> tuple[Tensor, Tensor]:
 def write_project(folder: Path, setting: str, seed: int) -> None:
     """Write the app, each node's samples and the test set."""
     model = setting.partition("-")[0]
-    app = write_app(folder / "app", Path(__file__).with_name("_vote_app.py").read_text(), "torch")
+    app = write_app(folder / "app", Path(__file__).with_name("vote_app.py").read_text(), "torch")
     with (app / "pyproject.toml").open("a") as file:
         file.write(f'model = "{model}"\nseed = {seed}\nsigns = false\n')
     torch.manual_seed(seed)

@@ -1,6 +1,6 @@
-"""The step of an optimizer that votes, on the CNN of `benchmarks.device_speed`.
+"""The step of an optimizer that votes, on the CNN of `benchmarks.speed.device_speed`.
 
-    python -m benchmarks.vote_speed [lone] [links] [--turns 5]
+    python -m benchmarks.flower_compression.vote_speed [lone] [links] [--turns 5]
 
 `lone` compares one node on the loopback interface with its plain optimizer. `links` compares two
 nodes on links of 10 Mbit/s with `DistributedDataParallel`, and needs root and iproute2. The ways
@@ -18,8 +18,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
-from benchmarks._plain_cnn import build
-from benchmarks.device_speed import ENVIRONMENT
+from benchmarks.speed.device_speed import ENVIRONMENT
+from benchmarks.speed.plain_cnn import build
 from hierfl.config import make_config
 from hierfl.deploy.testbed.build import build_testbed
 from hierfl.deploy.testbed.topology import UPLINK_INTERFACE, NetnsLayout
@@ -45,7 +45,7 @@ def measure_node(
 
         def start(name: str, role: str, address: str, rank: int = 0) -> subprocess.Popen[str]:
             line = ["ip", "netns", "exec", testbed.namespaces[name]] if testbed else []
-            line += [sys.executable, "-m", "benchmarks._vote_node", role, address]
+            line += [sys.executable, "-m", "benchmarks.flower_compression.vote_node", role, address]
             line += map(str, (rank, nodes, steps))
             environment = {**ENVIRONMENT, **variables}
             process = subprocess.Popen(line, stdout=subprocess.PIPE, text=True, env=environment)

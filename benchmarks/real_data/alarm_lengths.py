@@ -1,6 +1,6 @@
 """Compares lengths of the alarms' moving median and mean, on training rows alone.
 
-    python -m benchmarks.alarm_lengths FOLDER/motes FOLDER/skab
+    python -m benchmarks.real_data.alarm_lengths FOLDER/motes FOLDER/skab
 
 The score and a threshold for 1% of false alarms are fitted to the earlier half of each training
 log. In the later half, one reading at a time is shifted for some rows. A cell has the share of
@@ -20,8 +20,8 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from benchmarks._real_data_sets import RealDataSet
-from benchmarks.real_data import print_row
+from benchmarks.real_data.data_sets import RealDataSet
+from benchmarks.real_data.scores import print_row
 from hierfl.learning.inference import recent_past
 from hierfl.learning.inference.anomaly_scorer import AnomalyScorer
 from hierfl.numerics.buffers import Array

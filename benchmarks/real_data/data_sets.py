@@ -1,4 +1,4 @@
-"""Reads the description and the true answers of a data set for `benchmarks.real_data`.
+"""Reads the description and the true answers of a data set for `benchmarks.real_data.scores`.
 
 A set is a folder with `train/DEVICE/FILES`, `test/DEVICE/FILES` and `task.json`.
 """

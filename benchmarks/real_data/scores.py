@@ -1,9 +1,9 @@
 """Scores the topologies that `hierfl init` writes on real data, and prints a Markdown table.
 
-    python -m benchmarks.real_data FOLDER
-    python -m benchmarks.real_data FOLDER heart --seeds 0 --set algorithm.name=hier-sgd
+    python -m benchmarks.real_data.scores FOLDER
+    python -m benchmarks.real_data.scores FOLDER heart --seeds 0 --set algorithm.name=hier-sgd
 
-FOLDER has a subfolder for each set; see `_real_data_sets`. Needs pandas and scikit-learn. `init`,
+FOLDER has a subfolder for each set; see `data_sets`. Needs pandas and scikit-learn. `init`,
 `run` and `predict` all work in this process, so the time of a run has no imports in it. It is CPU
 time, user and system, with the CPU time of the workers that a run forks.
 """
@@ -26,7 +26,7 @@ from statistics import fmean
 import pandas as pd
 
 import hierfl
-from benchmarks._real_data_sets import RealDataSet
+from benchmarks.real_data.data_sets import RealDataSet
 from hierfl.cli.main import get_parser
 from hierfl.config import load_config
 from hierfl.runs.baseline_file import read_baseline_record

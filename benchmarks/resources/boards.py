@@ -1,8 +1,8 @@
 """The client of boards on digits: its time per step, its memory, and the accuracy that it reaches.
 
-    python -m benchmarks.boards speed [MICROPYTHON] [CPYTHON]
-    python -m benchmarks.boards heap [MICROPYTHON]
-    python -m benchmarks.boards accuracy
+    python -m benchmarks.resources.boards speed [MICROPYTHON] [CPYTHON]
+    python -m benchmarks.resources.boards heap [MICROPYTHON]
+    python -m benchmarks.resources.boards accuracy
 
 It needs Linux and the extra `digits`. Times are the client's CPU time; with cmake, `speed` also
 builds the C library, which needs mbedTLS. `heap` needs `mpy-cross` beside MicroPython.

@@ -1,7 +1,7 @@
 """The CPU time and the memory that `data.encoder` needs, with one thread.
 
-    python -m benchmarks.encoding timm/resnet18.a1_in1k
-    python -m benchmarks.encoding sentence-transformers/all-MiniLM-L6-v2
+    python -m benchmarks.resources.encoding timm/resnet18.a1_in1k
+    python -m benchmarks.resources.encoding sentence-transformers/all-MiniLM-L6-v2
 
 It needs the extras `pretrained` and `digits`, whose package has a photo.
 """

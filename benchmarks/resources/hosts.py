@@ -4,7 +4,7 @@ Both are `hierfl run` of the same federation, 2 edges with 25 devices each on di
 bit-identical results. The memory is the largest sum of the devices' proportional set sizes (PSS),
 sampled twice per second.
 
-    python -m benchmarks.hosts
+    python -m benchmarks.resources.hosts
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from benchmarks._memory import pss_of_commands
+from benchmarks.common.process_memory import pss_of_commands
 
 DEVICES = 50
 ROUNDS = 6

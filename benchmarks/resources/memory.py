@@ -1,6 +1,6 @@
 """Measures the peak memory of each role, and what a large model adds to it. Needs Linux.
 
-    python -m benchmarks.memory [--algorithms hier-signsgd ef-lion hier-sgd]
+    python -m benchmarks.resources.memory [--algorithms hier-signsgd ef-lion hier-sgd]
 
 The cloud, one edge and two devices are started as on separate machines, so they share no memory.
 An algorithm's row has multiples of the model's size: the peak with a large `mlp` on digits less
@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks._memory import read_peak_bytes
+from benchmarks.common.process_memory import read_peak_bytes
 from hierfl.config import Role, load_config
 from hierfl.planning.plan import make_plan, resolve_config
 from hierfl.preflight.describe import build_configured_model

@@ -1,7 +1,7 @@
 """Compares the cost model of `hierfl plan` with measurements of load tests.
 
 hierfl loadtest --devices 1000 --out load-1000
-python -m benchmarks.plan load-1000/loadtest.json ...
+python -m benchmarks.resources.plan load-1000/loadtest.json ...
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Measures the CPU time and the peak memory with which a device loads sound or recordings.
 
-    python -m benchmarks.recordings sound 1 10    # hours, in clips of 10 s at 16 kHz
-    python -m benchmarks.recordings rows 5e5 5e6  # three readings a row, windows of 100 every 10
+    python -m benchmarks.resources.recordings sound 1 10    # hours, in clips of 10 s at 16 kHz
+    python -m benchmarks.resources.recordings rows 5e5 5e6  # 3 readings, windows of 100 every 10
 
 Loading includes the statistics and the choice of the held-out samples.
 """

@@ -4,8 +4,8 @@ Each table has a time and three readings in a row; a long table has one reading 
 sensors. It is written and read in new processes, so that their peaks are separate. Needs Linux and
 the extras `parquet` and `excel`.
 
-    python -m benchmarks.tables --rows 500000 5000000
-    python -m benchmarks.tables --containers xlsx --rows 20000 200000
+    python -m benchmarks.resources.tables --rows 500000 5000000
+    python -m benchmarks.resources.tables --containers xlsx --rows 20000 200000
 """
 
 from __future__ import annotations

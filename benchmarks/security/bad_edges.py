@@ -1,6 +1,6 @@
 """Measures the cloud's mean and Flower's robust strategies against edges that send wrong models.
 
-    python -m benchmarks.bad_edges --seeds 1,2,3
+    python -m benchmarks.security.bad_edges --seeds 1,2,3
 
 The federation comes from examples/strategy: all devices of two of its five edges negate their
 gradients. All runs are made in this process.
@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 import hierfl
 from hierfl.experiments.table_formats import format_markdown_table
 
-TOPOLOGY = Path(__file__).parents[1] / "examples" / "strategy" / "topology.yaml"
+TOPOLOGY = Path(__file__).parents[2] / "examples" / "strategy" / "topology.yaml"
 STRATEGIES = {
     "the mean": "null",
     "`FedMedian`": "FedMedian",

@@ -1,9 +1,9 @@
 """Measures the majority vote and `aggregation: trust` against colluding devices.
 
-    python -m benchmarks.collusion --seeds 1,2
+    python -m benchmarks.security.collusion --seeds 1,2
 
 An MLP on `digits`, 2 edges with 5 devices each, 8 rounds of 15 steps with batch size 32. All runs
-are made in this process. `benchmarks.byzantine` has the same attack at full size.
+are made in this process.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """Measures the test accuracy under differential privacy, beside Opacus on the pooled data.
 
-    python -m benchmarks.privacy fashion-mnist FOLDER/heart FOLDER/occupancy
+    python -m benchmarks.security.privacy fashion-mnist FOLDER/heart FOLDER/occupancy
 
-A folder is a table with classes, as for `benchmarks.real_data`. If it has fewer than three devices,
-its training rows are cut into four consecutive parts. hierfl runs what `hierfl init --privacy
-secure-sum --epsilon E` writes, with one edge. Opacus trains the same model for as many steps with
-the same sample rate and clipping, on all training rows with their exact mean and deviation, and
-spends the whole budget on that. Needs pandas, scikit-learn and opacus.
+A folder is a table with classes, as for `benchmarks.real_data.scores`. If it has fewer than three
+devices, its training rows are cut into four consecutive parts. hierfl runs what `hierfl init
+--privacy secure-sum --epsilon E` writes, with one edge. Opacus trains the same model for as many
+steps with the same sample rate and clipping, on all training rows with their exact mean and
+deviation, and spends the whole budget on that. Needs pandas, scikit-learn and opacus.
 """
 
 from __future__ import annotations
@@ -28,8 +28,13 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hierfl
-from benchmarks._real_data_sets import RealDataSet
-from benchmarks.real_data import call_command, predict_test_files, print_row, read_cpu_seconds
+from benchmarks.real_data.data_sets import RealDataSet
+from benchmarks.real_data.scores import (
+    call_command,
+    predict_test_files,
+    print_row,
+    read_cpu_seconds,
+)
 from hierfl.config import Config, load_config
 from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.training.node_data import load_all_node_data, load_node_data, prepare_samples

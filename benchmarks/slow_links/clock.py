@@ -4,7 +4,7 @@ Each topology runs on the testbed, and with `runtime: memory` and the speed that
 --bench` measures here. The table has the time of both to the same accuracy. The testbed is
 faster where messages are small, since its links let a burst pass at once.
 
-    sudo python -m benchmarks.clock [--only NAME] [--target 0.9]
+    sudo python -m benchmarks.slow_links.clock [--only NAME] [--target 0.9]
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from benchmarks._soak_folder import ENVIRONMENT, metrics
+from benchmarks.common.run_folder import ENVIRONMENT, metrics
 from hierfl.clients.bench import benchmark_device
 from hierfl.config import load_config
 from hierfl.learning.runtime.torch_settings import use_single_thread
@@ -73,7 +73,7 @@ def seconds_to(target: float, lines: list[dict[str, Any]]) -> float:
 
 def main() -> None:
     """Print the table."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.clock")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.slow_links.clock")
     parser.add_argument("--only", action="append", choices=TOPOLOGIES)
     parser.add_argument("--target", type=float, default=0.9)
     chosen = parser.parse_args()

@@ -4,7 +4,7 @@ A proxy between each edge and the cloud delays all bytes. For each delay, the sa
 without and with `overlap: {rounds: 1}`, in turn. The table has steps per second, as the median of
 the rounds after the third.
 
-    python -m benchmarks.overlap [--rounds 16] [--set algorithm.edge_steps=30]
+    python -m benchmarks.slow_links.overlap [--rounds 16] [--set algorithm.edge_steps=30]
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import tempfile
 from itertools import pairwise
 from pathlib import Path
 
-from benchmarks._soak_folder import ENVIRONMENT, metrics
-from benchmarks._wires import Wire
+from benchmarks.common.run_folder import ENVIRONMENT, metrics
+from benchmarks.common.wires import Wire
 from hierfl.config import Config, load_config
 from hierfl.planning.plan import resolve_config
 from hierfl.process.ports import PortReservations
@@ -41,7 +41,7 @@ async def steps_per_second(config: Config, delay: float) -> float:
         (out / "config.yaml").write_text(config.to_yaml())
         wires = {edge.name: Wire(config.cloud.address, delay) for edge in config.edges}
         dials = [f"{name}={await wire.open()}" for name, wire in wires.items()]
-        command = [sys.executable, "-m", "benchmarks._wired_launch", folder, *dials]
+        command = [sys.executable, "-m", "benchmarks.common.wired_launch", folder, *dials]
         run = await asyncio.create_subprocess_exec(
             *command, env=ENVIRONMENT, stdout=subprocess.DEVNULL
         )
@@ -58,7 +58,7 @@ async def steps_per_second(config: Config, delay: float) -> float:
 
 def main() -> None:
     """Print the table."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.overlap")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.slow_links.overlap")
     parser.add_argument("--rounds", type=int, default=16)
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     chosen = parser.parse_args()

@@ -1,9 +1,10 @@
-"""Measures in a simulation how much sooner a federation learns if edges keep their own pace.
+r"""Measures in a simulation how much sooner a federation learns if edges keep their own pace.
 
 Two of four edges have devices of a quarter of the speed. Rounds have a fixed number of steps, or a
 `round_time` in which the slow edges take as many, and which the fast ones fill with more.
 
-    python -m benchmarks.round_time [--steps 15 4] [--seeds 1 2 3] [--target 0.85] [--set KEY=VALUE]
+    python -m benchmarks.slow_links.round_time [--steps 15 4] [--seeds 1 2 3] [--target 0.85] \
+        [--set KEY=VALUE]
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def seconds_to(target: float, sets: list[str]) -> str:
 
 def main() -> None:
     """Print the simulated seconds of each run."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.round_time")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.slow_links.round_time")
     parser.add_argument("--steps", type=int, nargs="+", default=[15, 4])
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--target", type=float, default=0.85)

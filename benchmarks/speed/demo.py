@@ -5,7 +5,7 @@ Fashion-MNIST, and is evaluated after each round. Before it runs, as many proces
 gradients on the same data without communication: first alone, then with a process that evaluates as
 often as the cloud does.
 
-    python -m benchmarks.demo
+    python -m benchmarks.speed.demo
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks._memory import read_peak_bytes
+from benchmarks.common.process_memory import read_peak_bytes
 from hierfl.config import Config, load_config
 from hierfl.planning.plan import resolve_config
 from hierfl.preflight.memory import BYTES_PER_MIB
@@ -68,7 +68,7 @@ def alone(*more: str) -> tuple[float, list[float]]:
     names = [name for devices in config.tree.clusters.values() for name in devices]
     workers = [
         subprocess.Popen(
-            [sys.executable, "-m", "benchmarks.demo", name],
+            [sys.executable, "-m", "benchmarks.speed.demo", name],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

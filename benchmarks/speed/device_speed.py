@@ -1,6 +1,6 @@
 """The step of a device that has a machine to itself: with all its cores, and with an SD card.
 
-    python -m benchmarks.device_speed [cores] [lion] [card] [demo] [tiny] [--pairs 3]
+    python -m benchmarks.speed.device_speed [cores] [lion] [card] [demo] [tiny] [--pairs 3]
 
 Each row compares two ways in alternating runs, and prints the pair with the median ratio. A step
 includes its share of the round's end. It needs Linux and idle cores.
@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 
 FOLDER = Path(__file__).resolve().parent
-PLAIN_CNN = FOLDER / "_plain_cnn.py"
+PLAIN_CNN = FOLDER / "plain_cnn.py"
 ENVIRONMENT = {key: value for key, value in os.environ.items() if not key.endswith("_NUM_THREADS")}
 
 TOPOLOGY = """
@@ -29,7 +29,7 @@ algorithm: {lr: 0.001}
 edges: [{name: edge, devices: 1}]
 """
 
-LARGE = ["model=_plain_cnn:build", "algorithm.rounds=5"]
+LARGE = ["model=plain_cnn:build", "algorithm.rounds=5"]
 SLOW_DEMO = ["algorithm.batch_size=256", "algorithm.rounds=11"]  # the batch mimics a slower CPU
 DEMO = ["algorithm.rounds=11"]
 TINY = ["model={mlp: {hidden: [16]}}", "algorithm.rounds=21"]
@@ -40,7 +40,7 @@ def measure_step(overrides: Sequence[str], card_mb_s: float | None = None) -> fl
     """Return the mean seconds of a step of `hierfl run`, without the first round."""
     environment = {**ENVIRONMENT}
     if card_mb_s is not None:
-        environment |= {"PYTHONPATH": str(FOLDER / "_card"), "CARD_MB_S": str(card_mb_s)}
+        environment |= {"PYTHONPATH": str(FOLDER / "card"), "CARD_MB_S": str(card_mb_s)}
     command = [sys.executable, "-m", "hierfl", "run", "tree.yaml", "--out", "run"]
     command += [f"--set={text}" for text in overrides]
     with tempfile.TemporaryDirectory() as folder:

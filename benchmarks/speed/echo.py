@@ -8,7 +8,7 @@ import time
 import grpc
 import grpc.aio
 
-from benchmarks._edge import SIZE, start
+from benchmarks.speed.benched_edge import SIZE, start
 from hierfl.link.loop import LinkLoop
 
 METHOD = "/bench.Echo/Echo"

@@ -3,7 +3,7 @@
 A rate counts the bytes that the operation must at least read and write. The operations are measured
 in turn, and the shortest time counts.
 
-    python -m benchmarks.large [--parameters N]
+    python -m benchmarks.speed.large [--parameters N]
 """
 
 from __future__ import annotations

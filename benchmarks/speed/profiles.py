@@ -1,9 +1,9 @@
-"""Profiles the cloud, an edge and a device of a running federation (benchmarks/README.md).
+"""Profiles the cloud, an edge and a device of a running federation (see README.md).
 
 py-spy (`pip install py-spy`) samples all threads of the three processes. Samples of waiting threads
 are left out. Each other sample counts for the innermost function of hierfl on its stack.
 
-    python -m benchmarks.profiles [--seconds 20] [--set algorithm.rounds=200]
+    python -m benchmarks.speed.profiles [--seconds 20] [--set algorithm.rounds=200]
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from benchmarks._soak_folder import ENVIRONMENT, last_round
-from benchmarks._soak_nodes import Node, living
+from benchmarks.common.run_folder import ENVIRONMENT, last_round
+from benchmarks.common.run_nodes import Node, living
 
 NAMES = ("cloud", "east", "east-0")
 """The profiled nodes of the default federation."""
@@ -95,7 +95,7 @@ def profiled(sets: list[str], seconds: int, folder: Path) -> dict[str, Counter[s
 
 def main() -> None:
     """Print a table."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.profiles")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.speed.profiles")
     parser.add_argument("--seconds", type=int, default=20)
     parser.add_argument("--set", action="append", default=["algorithm.rounds=1000"])
     chosen = parser.parse_args()

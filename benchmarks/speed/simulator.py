@@ -3,7 +3,7 @@
 Both compute the same number of gradients on minibatches, and the same momenta and majority votes.
 The loop has one model for each edge. hierfl's time includes the ends of rounds, but no evaluation.
 
-    python -m benchmarks.simulator [--model mlp cnn] [--devices 100] [--turns 5] [--profile]
+    python -m benchmarks.speed.simulator [--model mlp cnn] [--devices 100] [--turns 5] [--profile]
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ def measure_turns(config: Config, profile: bool = False) -> tuple[list[float], l
 
 def main() -> None:
     """Print the medians over the turns."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.simulator")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.speed.simulator")
     parser.add_argument("--model", nargs="+", default=["mlp", "cnn"])
     parser.add_argument("--dataset", default="fashion-mnist")
     parser.add_argument("--devices", type=int, default=100)

@@ -1,6 +1,6 @@
 """The share of a round's CPU time that goes into the checks of a user's model.
 
-    python -m benchmarks.state_checks [MODEL ...]
+    python -m benchmarks.speed.state_checks [MODEL ...]
 
 Three devices in one process train for 15 steps a round, and each evaluates every model. The first
 round and the last one, which have the checks that run only once, do not count.
@@ -79,8 +79,8 @@ def main() -> None:
             setattr(owner, name, timer.wrap(getattr(owner, name)))
     for kind in sys.argv[1:] or ROUNDS:
         topology = hierfl.Topology(
-            model={"benchmarks.state_checks:build": {"kind": kind}},
-            data={"dataset": "benchmarks.state_checks:load", "partition": {"kind": "own"}},
+            model={"benchmarks.speed.state_checks:build": {"kind": kind}},
+            data={"dataset": "benchmarks.speed.state_checks:load", "partition": {"kind": "own"}},
             algorithm={"rounds": ROUNDS[kind] + 2, "batch_size": 32},
             edges=[{"name": "edge", "devices": 3}],
         )

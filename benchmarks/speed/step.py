@@ -7,7 +7,7 @@ over `grpc.aio`, and waits for the replies. The two run in turn, in one process 
 A second table shows the edge's cost per device, with more devices than processes: its CPU
 time, including gRPC's threads, and its memory.
 
-    python -m benchmarks.step
+    python -m benchmarks.speed.step
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ import subprocess
 import sys
 from contextlib import closing
 
-from benchmarks._echo import Echo, echo_children
-from benchmarks._edge import PARAMETERS, SIZE, BenchedEdge, answer
+from benchmarks.speed.benched_edge import PARAMETERS, SIZE, BenchedEdge, answer
+from benchmarks.speed.echo import Echo, echo_children
 from hierfl.deploy.loadtest.meter import read_rss_bytes
 from hierfl.link.loop import LinkLoop
 
-MODULE = "benchmarks.step"
+MODULE = "benchmarks.speed.step"
 TURNS = 8
 STEPS = 50
 """The number of turns of each of the two, the first for warming up, and the steps of a turn."""

@@ -4,7 +4,7 @@ The sum is computed in int16, which is sufficient for any number of voters here,
 fastest type in NumPy, which is limited to 255 voters. All three compute the majority and the ties
 of the same ballots in the same run. The ratios are comparable between machines, the times are not.
 
-    python -m benchmarks.vote [--lion COMMIT] [--turns 3]
+    python -m benchmarks.speed.vote [--lion COMMIT] [--turns 3]
 
 With `--lion`, it compares the edge of `ef-lion` with that of an earlier commit instead, in turn:
 the time from the last ballot to the decision, with 1.7 million parameters. The ballots are random,
@@ -34,13 +34,13 @@ from hierfl.numerics.layout import Layout
 from hierfl.numerics.vote import VoteCounter
 from hierfl.process.heap import keep_freed_memory
 
-REPOSITORY = Path(__file__).resolve().parents[1]
+REPOSITORY = Path(__file__).resolve().parents[2]
 
 VOTERS = (5, 20, 100)
 COORDINATES = (100_000, 1_000_000, 16_000_000)
 
 SHAPES = ((32, 25), (32,), (64, 800), (64,), (512, 3136), (512,), (10, 512), (10,))
-"""The tensors of `_plain_cnn`, as matrices."""
+"""The tensors of `plain_cnn`, as matrices."""
 
 STEPS = 15
 ROUNDS = 3

@@ -24,7 +24,7 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 
-from benchmarks._stored_results import Result, load_or_measure
+from benchmarks.common.stored_results import Result, load_or_measure
 from benchmarks.time_to_score import report
 from benchmarks.time_to_score.conditions import HEADLINE_CELL, LINKS, PI_GRADIENT_S, SEEDS
 from benchmarks.time_to_score.links import measure_echoes

@@ -7,7 +7,7 @@ from functools import cache
 from heapq import heappop, heappush
 from typing import NamedTuple
 
-from benchmarks._wires import CHUNK
+from benchmarks.common.wires import CHUNK
 from benchmarks.time_to_score.channel import SharedChannel
 from benchmarks.time_to_score.conditions import (
     FLEETS,

@@ -20,7 +20,7 @@ import numpy as np
 from torch import nn
 
 import hierfl
-from benchmarks._stored_results import Result, load_or_measure
+from benchmarks.common.stored_results import Result, load_or_measure
 from benchmarks.time_to_score.conditions import (
     DEVICES,
     DEVICES_PER_EDGE,

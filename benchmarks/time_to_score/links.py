@@ -13,7 +13,7 @@ from threading import Thread
 
 import numpy as np
 
-from benchmarks._wires import CHUNK, Wire
+from benchmarks.common.wires import CHUNK, Wire
 from benchmarks.time_to_score.channel import SharedChannel, draw_delay_s
 from benchmarks.time_to_score.conditions import Link
 from benchmarks.time_to_score.priority import shift_priority

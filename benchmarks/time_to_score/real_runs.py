@@ -12,7 +12,7 @@ from statistics import fmean
 
 import numpy as np
 
-from benchmarks._stored_results import Result, load_or_measure
+from benchmarks.common.stored_results import Result, load_or_measure
 from benchmarks.time_to_score.conditions import DEVICES, EDGES, TUNING_SEED, USUAL_BATCH, Cell
 from benchmarks.time_to_score.links import open_wires
 from benchmarks.time_to_score.node import RUN_FILE

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from benchmarks._stored_results import Result, load_or_measure
+from benchmarks.common.stored_results import Result, load_or_measure
 from benchmarks.time_to_score.conditions import HEADLINE_CELL, LATE_QUORUM, TARGET_ACCURACY, Cell
 from benchmarks.time_to_score.curves import Curve
 from benchmarks.time_to_score.real_runs import RealRunner

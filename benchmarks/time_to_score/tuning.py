@@ -9,7 +9,7 @@ from statistics import fmean
 
 import numpy as np
 
-from benchmarks._stored_results import Result, load_or_measure
+from benchmarks.common.stored_results import Result, load_or_measure
 from benchmarks.time_to_score.clock import OtherWork, estimate_round_s
 from benchmarks.time_to_score.conditions import (
     HEADLINE_CELL,

@@ -1,6 +1,6 @@
 """Measures a device's IP bytes in a month of nightly runs, with the pumps of examples/alarms.
 
-    python -m benchmarks.month [--pause 1080] [--runs 3] [--nat 120]
+    python -m benchmarks.traffic.month [--pause 1080] [--runs 3] [--nat 120]
 
 The project is made by `init --metered`, with TLS and `repeat`, and each node is started by its own
 command. The kernel counts some runs in a row, each with the short pause before it. Then the
@@ -23,11 +23,11 @@ from pathlib import Path
 
 import yaml
 
-from benchmarks._capture import capture_packets, count_connections, count_port_bytes
+from benchmarks.common.capture import capture_packets, count_connections, count_port_bytes
 from hierfl.membership.idle import MAX_CHECK_DELAY_S
 from hierfl.units import format_bytes
 
-MAKE_DATA = Path(__file__).parents[1] / "examples/alarms/make_data.py"
+MAKE_DATA = Path(__file__).parents[2] / "examples/alarms/make_data.py"
 HIERFL = [sys.executable, "-m", "hierfl"]
 TOPOLOGY = "pumps/topology.yaml"
 DEVICES = [f"pump-{number}" for number in range(1, 5)]

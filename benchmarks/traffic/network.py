@@ -1,15 +1,15 @@
 """Measures the IP bytes on a device's link until the common model keeps a fixed held-out score.
 
-    python -m benchmarks.network FOLDER [NAME ...] [--seeds N ...] [--out FOLDER]
+    python -m benchmarks.traffic.network FOLDER [NAME ...] [--seeds N ...] [--out FOLDER]
         [--rounds N ...] [--rates LR ...]
 
-FOLDER has the sets of `benchmarks.real_data`. A seed's target is 2 points or 5% short of the last
-score of `init`'s vote at every step. Every method runs to its end, and has reached the target at
-the evaluation from which all its scores are at least as good.
+FOLDER has the sets of `benchmarks.real_data.scores`. A seed's target is 2 points or 5% short of the
+last score of `init`'s vote at every step. Every method runs to its end, and has reached the target
+at the evaluation from which all its scores are at least as good.
 
 That vote and `init --metered` run as they are written, without `adapt`, with a process for each
 node. Flower's FedAvg gets the same schedule, twice the gradients, and the search of
-`_network_search`; on Fashion-MNIST, so does the algorithm of `--metered`. Uploading sends each
+`network_search`; on Fashion-MNIST, so does the algorithm of `--metered`. Uploading sends each
 device's files as one xz archive.
 
 No link has TLS. Needs Linux and root; the same command goes on with the missing results.
@@ -38,18 +38,18 @@ import numpy as np
 import yaml
 
 import hierfl
-from benchmarks._capture import capture_packets, count_port_bytes
-from benchmarks._network_fedavg import Curve, FedAvgFederation
-from benchmarks._network_search import (
+from benchmarks.common.capture import capture_packets, count_port_bytes
+from benchmarks.common.stored_results import Result, load_or_measure
+from benchmarks.real_data.data_sets import RealDataSet
+from benchmarks.real_data.scores import call_command, print_row
+from benchmarks.traffic.network_fedavg import Curve, FedAvgFederation
+from benchmarks.traffic.network_search import (
     SEARCHED_ROUNDS,
     SearchSpace,
     TargetScore,
     TunedSettings,
     search_settings,
 )
-from benchmarks._real_data_sets import RealDataSet
-from benchmarks._stored_results import Result, load_or_measure
-from benchmarks.real_data import call_command, print_row
 from hierfl.config import Config
 from hierfl.learning.runtime.dataset_sources import DATASET_SOURCES, find_dataset_folder
 from hierfl.learning.runtime.torch_settings import configure_torch

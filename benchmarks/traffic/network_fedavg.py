@@ -1,4 +1,4 @@
-"""Flower's FedAvg in float32 for `benchmarks.network`, with a topology's model and data.
+"""Flower's FedAvg in float32 for `benchmarks.traffic.network`, with a topology's model and data.
 
 It runs on Flower's `start_server` and `start_client`, whose one stream has less overhead than
 Flower's engine. The server scores the model itself, so that metrics cost FedAvg no bytes.
@@ -18,7 +18,7 @@ from flwr.compat.server.app import start_server
 from flwr.server import ServerConfig
 from flwr.server.strategy import FedAvg
 
-from benchmarks._capture import capture_packets, count_port_bytes
+from benchmarks.common.capture import capture_packets, count_port_bytes
 from hierfl.config import CLOUD, Config
 from hierfl.learning.training.evaluation import compute_metric_sums, compute_metrics
 from hierfl.learning.training.node_data import load_all_node_data

@@ -1,4 +1,4 @@
-"""The target of `benchmarks.network`, and the search for the settings that reach it soonest."""
+"""The target of `network.py`, and the search for the settings that reach it soonest."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from benchmarks._network_fedavg import Curve
-from benchmarks._stored_results import Result
-from benchmarks.baselines import search_rate
+from benchmarks.accuracy.baselines import search_rate
+from benchmarks.common.stored_results import Result
+from benchmarks.traffic.network_fedavg import Curve
 from hierfl.experiments.table_targets import find_lasting_start
 
 SEARCHED_ROUNDS = (4, 12, 36)

@@ -80,7 +80,10 @@ def make_layout(sizes: Sequence[int]) -> Layout:
 
 
 def estimate_heap_bytes(sizes: Sequence[int], classes: int) -> int:
-    """Return the heap that MicroPython needs to train a model; `benchmarks.boards` checks this."""
+    """Return the heap that MicroPython needs to train a model.
+
+    `benchmarks.resources.boards` checks this.
+    """
     training = (
         CLIENT_HEAP_BYTES
         + HEAP_BYTES_PER_PARAMETER * make_layout(sizes).d

@@ -1,6 +1,6 @@
 """How much memory a node needs for a model, for `hierfl doctor`, `plan` and `loadtest`.
 
-benchmarks/README.md describes the measurement.
+benchmarks/resources/README.md describes the measurement.
 """
 
 from __future__ import annotations

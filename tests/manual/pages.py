@@ -10,6 +10,7 @@ ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
 BENCHMARKS = ROOT / "benchmarks" / "README.md"
+BENCHMARK_PAGES = sorted(BENCHMARKS.parent.glob("*/README.md"))
 MANUAL = [README, BENCHMARKS, ROOT / "CONTRIBUTING.md", ROOT / "EXTENDING.md", *PAGES]
 
 MARKS = {"given", "slow", "long", "not run", "varies"}

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.expected_warnings import NO_BETTER_THAN_BASELINE, NOTHING_HELD_OUT, allow_warnings
-from tests.manual.pages import BENCHMARKS, MANUAL
+from tests.manual.pages import BENCHMARK_PAGES, BENCHMARKS, MANUAL
 from tests.manual.reader import Reader, is_shown
 from tests.unit.conftest import Run, hierfl, quiet  # noqa: F401
 
@@ -20,6 +20,14 @@ SHORTENED = [page for page in MANUAL if not page.stem.startswith("tutorial-")]
 
 def name_page(page: Path) -> str:
     return "benchmarks" if page == BENCHMARKS else page.stem
+
+
+def read_page(page: Path) -> str:
+    """The pages of the benchmarks follow their index, whose topology their commands use."""
+    parts = [page]
+    if page == BENCHMARKS:
+        parts += BENCHMARK_PAGES
+    return "\n".join(part.read_text() for part in parts)
 
 
 def mark_typed_page(page: Path) -> list[pytest.MarkDecorator]:
@@ -39,7 +47,7 @@ def mark_typed_page(page: Path) -> list[pytest.MarkDecorator]:
 @allow_warnings(NO_BETTER_THAN_BASELINE, NOTHING_HELD_OUT)  # of the short runs that a page assumes
 def test_the_commands_of_a_manual_page_run(page: Path, in_a_hurry: bool, hierfl: Run) -> None:  # noqa: F811
     sys.path.insert(0, str(Path.cwd()))  # as in an interpreter that is started here
-    Reader(hierfl, in_a_hurry).read(page.read_text())
+    Reader(hierfl, in_a_hurry).read(read_page(page))
 
 
 @pytest.mark.parametrize(

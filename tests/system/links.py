@@ -25,7 +25,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks._capture import CLONE_NEWNET, enter_network_namespace
+from benchmarks.common.capture import CLONE_NEWNET, enter_network_namespace
 from tests.system.harness import ENVIRONMENT, LIMIT_S
 
 

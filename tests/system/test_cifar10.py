@@ -13,8 +13,8 @@ import torch
 from PIL import Image
 from sklearn.metrics import accuracy_score
 
-from benchmarks import _cifar_runs, cifar10
-from benchmarks._cifar_runs import STEPS, TrainingJob, make_data, model, task
+from benchmarks.accuracy import cifar10, cifar_runs
+from benchmarks.accuracy.cifar_runs import STEPS, TrainingJob, make_data, model, task
 from hierfl.learning.runtime.torch_settings import import_torchvision
 from tests.system.harness import summary
 
@@ -127,12 +127,12 @@ def test_exact_means_of_equal_nodes_are_the_apps_own_steps(tmp_path, monkeypatch
     build_resnet = model.build_resnet
     monkeypatch.setattr(model, "build_resnet", lambda width: build_resnet(width).double())
     monkeypatch.setattr(model.RandomCropAndFlip, "forward", lambda _, pictures: pictures.double())
-    monkeypatch.setattr(_cifar_runs, "STEPS", 3)
+    monkeypatch.setattr(cifar_runs, "STEPS", 3)
     pictures, classes = draw_samples(10)  # fewer than a batch, so each step takes them all
     for node in range(8):
         np.savez(tmp_path / f"train-{node}-of-8.npz", x=pictures, y=classes)
     job = TrainingJob(tmp_path, rounds=2, lr=0.01, seed=1, width=WIDTH)
-    weights = _cifar_runs.train_with_exact_means(job, tmp_path).weights
+    weights = cifar_runs.train_with_exact_means(job, tmp_path).weights
 
     config = job.make_run_config()
     torch.manual_seed(job.seed)

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import yaml
 
-from benchmarks._capture import capture_packets, count_port_bytes
+from benchmarks.common.capture import capture_packets, count_port_bytes
 from hierfl import run
 from hierfl.preflight.describe import print_config_summary
 from tests.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings

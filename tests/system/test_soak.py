@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from benchmarks._soak_faults import KINDS, schedule
-from benchmarks._soak_nodes import Life, Node, Sample
-from benchmarks._soak_report import Findings, broken, table
+from benchmarks.common.run_nodes import Life, Node, Sample
+from benchmarks.faults.soak_faults import KINDS, schedule
+from benchmarks.faults.soak_report import Findings, broken, table
 from hierfl.config import load_config
 from hierfl.link.traffic import FaultCounts
 from tests.system.harness import ENVIRONMENT
@@ -38,7 +38,7 @@ def test_a_short_soak_keeps_every_promise(tmp_path: Path) -> None:
     topology.write_text(TOPOLOGY)
     arguments = ["--seconds", "25", "--seed", str(SEED), "--dataset", "digits"]
     done = subprocess.run(
-        [sys.executable, "-m", "benchmarks.soak", *arguments, "--topology", str(topology)],
+        [sys.executable, "-m", "benchmarks.faults.soak", *arguments, "--topology", str(topology)],
         capture_output=True,
         text=True,
         timeout=280,

@@ -26,12 +26,13 @@ from hierfl.planning.plan import resolve_config
 from hierfl.runs.node_table import NodeRow
 from tests.commands import leaves
 from tests.manual import pages
-from tests.manual.pages import PAGES, ROOT, blocks, without_blocks
+from tests.manual.pages import BENCHMARK_PAGES, PAGES, ROOT, blocks, without_blocks
 
 DOCUMENTS = [
     *sorted(ROOT.glob("*.md")),
     *PAGES,
     *sorted(ROOT.glob("[bt]*/README.md")),
+    *BENCHMARK_PAGES,
     *sorted((ROOT / "examples").rglob("*.md")),
 ]
 COMMANDS = typer.main.get_command(app)
@@ -183,6 +184,31 @@ def test_every_option_has_a_help() -> None:
         for option in command.params:
             if isinstance(option, click.Option):
                 assert option.help, (path, option.name)
+
+
+@each_document
+def test_the_benchmarks_that_are_named_can_be_run(document: Path) -> None:
+    for module in re.findall(r"(?<![\w/])benchmarks(?:\.[a-z]\w*)+", document.read_text()):
+        assert is_program(module), module
+
+
+def test_the_benchmarks_of_the_makefile_can_be_run() -> None:
+    makefile = (ROOT / "Makefile").read_text()
+    (short,) = re.findall(r"(?m)^BENCHMARKS := (.+)$", makefile)
+    for name in [*short.split(), *re.findall(r"-m benchmarks\.([\w.]+)", makefile)]:
+        assert is_program(f"benchmarks.{name}"), name
+
+
+@pytest.mark.parametrize("name", ["speed.missing", "speed", "common.wires"])
+def test_a_missing_benchmark_a_folder_and_a_helper_are_no_programs(name: str) -> None:
+    assert not is_program(f"benchmarks.{name}")
+
+
+def is_program(module: str) -> bool:
+    """Return whether `python -m` finds a module of the repository, and has something to run."""
+    path = ROOT.joinpath(*module.split("."))
+    file = path / "__main__.py" if path.is_dir() else path.with_suffix(".py")
+    return file.exists() and 'if __name__ == "__main__":' in file.read_text()
 
 
 def commands(text: str) -> Iterator[str]:

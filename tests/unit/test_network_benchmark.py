@@ -1,4 +1,4 @@
-"""When `benchmarks.network` counts a target as reached, and how it tunes and trains FedAvg."""
+"""When the network benchmark counts a target as reached, and how it tunes and trains FedAvg."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from benchmarks._network_fedavg import AdamClient
-from benchmarks._network_search import SearchSpace, TargetScore, search_settings
-from benchmarks.network import format_cell
+from benchmarks.traffic.network import format_cell
+from benchmarks.traffic.network_fedavg import AdamClient
+from benchmarks.traffic.network_search import SearchSpace, TargetScore, search_settings
 from hierfl.config import load_config
 from hierfl.planning.plan import resolve_config
 

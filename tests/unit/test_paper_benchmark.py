@@ -1,11 +1,11 @@
-"""What `benchmarks.paper` counts, and on which samples it chooses a rate."""
+"""What `benchmarks.accuracy.paper` counts, and on which samples it chooses a rate."""
 
 from __future__ import annotations
 
 import pytest
 
-from benchmarks import paper
-from benchmarks.paper import PaperSetting
+from benchmarks.accuracy import paper
+from benchmarks.accuracy.paper import PaperSetting
 
 TASK = [
     "model=linear",

@@ -1,10 +1,10 @@
-"""`benchmarks.real_data` scores the rows that each kind of data set is judged on."""
+"""`benchmarks.real_data.scores` scores the rows that each kind of data set is judged on."""
 
 import pytest
 
 pd = pytest.importorskip("pandas")
 
-from benchmarks._real_data_sets import RealDataSet  # noqa: E402
+from benchmarks.real_data.data_sets import RealDataSet  # noqa: E402
 
 
 @pytest.mark.parametrize(

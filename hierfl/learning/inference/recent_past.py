@@ -23,7 +23,8 @@ RANGE_MARGIN = 0.1
 WANDERING_LAG = 10
 MIN_AUTOCORRELATION = 0.3
 AVERAGED_ROWS = 3
-"""Chosen on training rows by `benchmarks.alarm_lengths`, as is the usual `evaluate.recent_rows`."""
+"""Chosen on training rows by `benchmarks.real_data.alarm_lengths`, as is the usual
+`evaluate.recent_rows`."""
 
 CHUNK_ROWS = 1024
 

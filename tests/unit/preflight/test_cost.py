@@ -171,7 +171,7 @@ def test_the_table_names_the_bottleneck() -> None:
 def test_the_memory_is_near_what_was_measured(
     algorithm: str, device: float, edge: float, cloud: float
 ) -> None:
-    """In sizes of the model; see benchmarks/README.md."""
+    """In sizes of the model; see benchmarks/resources/README.md."""
     config, _ = planned(f"algorithm.name={algorithm}")
     plan = make_plan(config, Layout(("w",), ((10**6,),)), 0)
     nodes: tuple[tuple[Role, int, float], ...]

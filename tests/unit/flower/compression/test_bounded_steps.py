@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from threadpoolctl import threadpool_limits
 
-from benchmarks import onebit
+from benchmarks.flower_compression import onebit
 from hierfl.errors import ConfigError
 from hierfl.flower import Compressed, start_server
 from hierfl.flower.compression.bounded_end import BoundedServerEnd

@@ -1,0 +1,1 @@
+"""How accurate are the algorithms?"""

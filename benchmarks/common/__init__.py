@@ -1,0 +1,1 @@
+"""The helpers that the benchmarks of several folders share."""

@@ -1,0 +1,1 @@
+"""Which Flower apps run on hierfl, and how fast?"""

@@ -1,0 +1,1 @@
+"""What do one bit and votes save a Flower app?"""

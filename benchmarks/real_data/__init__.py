@@ -1,0 +1,1 @@
+"""How well does hierfl learn from real data sets?"""

@@ -1,0 +1,1 @@
+"""What do dishonest nodes and privacy cost in accuracy?"""

@@ -1,0 +1,1 @@
+"""How long does a federation wait for slow links and edges?"""
