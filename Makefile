@@ -61,15 +61,15 @@ PLATFORM_TESTS := tests/unit/numerics tests/unit/codecs tests/link/test_contract
 
 SLOW_PACKAGES := -e '.[pretrained,onnx]' keras peft 'flwr[simulation]'
 
-# See tests/effort.py.
-RANDOMIZED := $(shell grep -rlE --include='test_*.py' 'from (tests.effort|hypothesis) ' tests)
+# See tests/support/suite/effort.py.
+RANDOMIZED := $(shell grep -rlE --include='test_*.py' 'from (tests.support.suite.effort|hypothesis) ' tests)
 
 # The marks are described in pyproject.toml.
 QUICK := not (medium or slow or containers)
 # In their own order, the short unit tests come last, so that no long file runs alone at the end.
 BY_FILE := --dist loadfile --no-loadscope-reorder
 # Goes on where it was interrupted; delete the file in build to begin anew.
-RESUMED_PYTEST = $(BIN)/python -m pytest -ra -p tests.progress --progress=build/$@.passed
+RESUMED_PYTEST = $(BIN)/python -m pytest -ra -p tests.support.suite.progress --progress=build/$@.passed
 
 .PHONY: demo test pytest test-slow test-thorough test-schedules test-platform test-flower \
 	other-python test-python test-python-readme test-python-concurrent \
@@ -85,7 +85,7 @@ test: $(STAMP)
 
 pytest $(CONCURRENT_TESTS): $(STAMP)
 	$(BIN)/python -m pytest -m "$(QUICK)" -n 2 $(BY_FILE) \
-	  -p tests.concurrency --note-concurrent=$(CONCURRENT_TESTS)
+	  -p tests.support.suite.concurrency --note-concurrent=$(CONCURRENT_TESTS)
 
 # On another version of Python: the README's commands, and the quick tests that start a process or a
 # thread. The first ones are seldom busy on more than one core, so both run side by side.
@@ -98,7 +98,7 @@ test-python-readme:
 
 test-python-concurrent:
 	$(OTHER_ENV)/bin/python -m pytest -m "$(QUICK)" -n 2 $(BY_FILE) \
-	  -p tests.concurrency --only-concurrent=$(CONCURRENT_TESTS) $(FOLDERS)
+	  -p tests.support.suite.concurrency --only-concurrent=$(CONCURRENT_TESTS) $(FOLDERS)
 
 # Only that Python, which CI downloads while it installs .venv.
 other-python:
@@ -150,14 +150,14 @@ test-flower: $(FLOWERS:%=.venv/flower-%/installed)
 	@echo "installing Flower $* into .venv/flower-$*"
 	@test -x .venv/flower-$*/bin/python || $(PYTHON) -m venv .venv/flower-$*
 	@grep -v -E '^(flwr|uv)==' constraints.txt > .venv/flower-$*/constraints.txt
-	@$(call install,.venv/flower-$*,-e '.[dev]' $(if $(filter nightly,$*),./tests/flower_nightly,flwr==$*),.venv/flower-$*/constraints.txt)
+	@$(call install,.venv/flower-$*,-e '.[dev]' $(if $(filter nightly,$*),./tests/support/flower/flower_nightly,flwr==$*),.venv/flower-$*/constraints.txt)
 	@touch $@
 
 # The tests with the lowest versions that pyproject.toml allows, and with the newest that there are.
 # If some fail, the packages that cause it are named.
 test-lowest test-newest: test-%: .venv/%/installed
 	.venv/$*/bin/python -m pytest -m "not slow and not containers" -n 3 --dist loadfile \
-	  || .venv/$*/bin/python -m tests.culprits
+	  || .venv/$*/bin/python -m tests.support.suite.culprits
 
 .venv/lowest/installed: pyproject.toml $(STAMP)
 	@test -x .venv/lowest/bin/python || $(PYTHON) -m venv .venv/lowest
@@ -178,7 +178,7 @@ test-next: .venv/next/installed
 .venv/next/installed: pyproject.toml constraints.txt $(STAMP)
 	@$(call create_environment,.venv/next,3.14)
 	@grep -v -E '^(flwr|torch|torchvision|uv)==' constraints.txt > .venv/next/constraints.txt
-	@$(call install,.venv/next,-e '.[dev]' ./tests/flower_nightly,.venv/next/constraints.txt)
+	@$(call install,.venv/next,-e '.[dev]' ./tests/support/flower/flower_nightly,.venv/next/constraints.txt)
 	@touch $@
 
 # The system tests, with commands that lack what macOS lacks.

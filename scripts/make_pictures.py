@@ -20,8 +20,8 @@ from pathlib import Path
 
 from tests.manual.pages import ROOT
 from tests.manual.reader import Reader
-from tests.system.browser import Tab, chromium
-from tests.system.harness import LIMIT_S, hierfl, line_with, nodes, started
+from tests.support.machines.browser import Tab, chromium
+from tests.support.nodes.harness import LIMIT_S, hierfl, line_with, nodes, started
 from tests.unit.conftest import Result
 
 WIDTH = 1100

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from tests import warm_start
-from tests.effort import THOROUGH, cases
+from tests.support.nodes import warm_start
+from tests.support.suite.effort import THOROUGH, cases
 
 os.environ["FLWR_TELEMETRY_ENABLED"] = "0"
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"
@@ -42,15 +42,15 @@ if sys.version_info < (3, 11, 8):
 
 # Without this, pytest shows the values of a failed assertion only in test files.
 pytest.register_assert_rewrite(
-    "tests.commands",
+    "tests.support.nodes.commands",
     "tests.federation.memory_runs",
     "tests.link.sample_frames",
-    "tests.otlp_collector",
-    "tests.system.board_site",
-    "tests.system.example_scripts",
-    "tests.system.lab_federation",
-    "tests.system.stock_apps",
-    "tests.system.superlink",
+    "tests.support.machines.otlp_collector",
+    "tests.support.boards.board_site",
+    "tests.support.flower.example_scripts",
+    "tests.support.machines.lab_federation",
+    "tests.support.apps.stock_apps",
+    "tests.support.flower.superlink",
     "tests.unit.process.child_scripts",
     "tests.unit.scaffold.new_projects",
 )
@@ -111,7 +111,7 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 @functools.cache
 def find_warm_folder(config: pytest.Config) -> Path:
     """Start this worker's warm parent at the first call, and return its folder."""
-    from tests.warm_parent import start_warm_parent
+    from tests.support.nodes.warm_parent import start_warm_parent
 
     stack = ExitStack()
     config.add_cleanup(stack.close)
@@ -163,7 +163,7 @@ def forget_former_name_warnings() -> None:
 @pytest.fixture
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """An `InventoryHost` in the test's folder, with stand-ins for ssh and systemd."""
-    from tests.local_host import make_local_host
+    from tests.support.machines.local_host import make_local_host
 
     return make_local_host(tmp_path, monkeypatch)
 
@@ -175,7 +175,7 @@ def calling_pattern(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPa
         from flwr.serverapp.strategy import Strategy
 
         from hierfl.flower.link.flower_patches import patch_strategy_start
-        from tests.polling_flower.polling_start import make_polling_start
+        from tests.support.flower.polling_flower.polling_start import make_polling_start
 
         monkeypatch.setattr(Strategy, "start", make_polling_start(Strategy.start))
         patch_strategy_start()  # as hierfl does before it runs a ServerApp

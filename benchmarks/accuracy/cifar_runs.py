@@ -17,7 +17,7 @@ import torch
 from safetensors.torch import load_file
 from torch.utils.data import TensorDataset
 
-from tests.system.harness import ROOT, hierfl, summary
+from tests.support.nodes.harness import ROOT, hierfl, summary
 
 EXAMPLE = ROOT / "examples/cifar10"
 sys.path.append(str(EXAMPLE / "app"))

@@ -27,7 +27,7 @@ import numpy as np
 
 from benchmarks.common.process_memory import read_peak_bytes
 from hierfl.process.ports import PortReservations, wait_until_listening
-from tests.system.harness import ENVIRONMENT
+from tests.support.nodes.harness import ENVIRONMENT
 
 SCRIPTS = Path(__file__).with_name("each_client_scripts.py")
 

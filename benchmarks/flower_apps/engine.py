@@ -23,8 +23,8 @@ from statistics import median
 from typing import Any
 
 from benchmarks.common.process_memory import pss
-from tests.system.engine import Engine, ancestors, engine, seen
-from tests.system.harness import line_with, nodes, started
+from tests.support.flower.engine import Engine, ancestors, engine, seen
+from tests.support.nodes.harness import line_with, nodes, started
 
 TURNS = 3
 EDGE_STEPS = 15

@@ -2,8 +2,10 @@
 
 hierfl runs with both ways in which Flower's strategies use a grid: as the installed Flower does,
 which up to 1.42 calls `send_and_receive`, and by pushing and polling, as Flower does since 1.43
-(`tests/polling_flower`). All run by turns, and so does the import of what the app imports, which no
-command can avoid. Printed are the medians of the seconds of each whole command, of those from its
+(`tests/support/flower/polling_flower`). All run by turns, and so does the import of what the app
+imports, which no command can avoid.
+
+Printed are the medians of the seconds of each whole command, of those from its
 last line to its exit, and of the CPU seconds that it has used with all of its processes
 that it has waited for. Flower's simulation needs the package `ray`.
 
@@ -25,10 +27,10 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from tests.system.harness import ENVIRONMENT
-from tests.system.superlink import EXAMPLE, tool
+from tests.support.flower.superlink import EXAMPLE, tool
+from tests.support.nodes.harness import ENVIRONMENT
 
-POLLING_FLOWER = Path(__file__).parents[2] / "tests" / "polling_flower"
+POLLING_FLOWER = Path(__file__).parents[2] / "tests/support/flower/polling_flower"
 """With this folder on PYTHONPATH, `Strategy.start` pushes and polls."""
 
 

@@ -22,7 +22,7 @@ from statistics import median
 
 from benchmarks.common.process_memory import pss_of_commands
 from benchmarks.flower_apps.peers import APP, HERE, app_config, results_file, run_to_end
-from tests.system.superlink import tool
+from tests.support.flower.superlink import tool
 
 RELAYS = 6
 ROUNDS = 11

@@ -22,9 +22,9 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
-from tests.ports import reserve_ports
-from tests.system.harness import ENVIRONMENT
-from tests.system.superlink import flower, tool, wait_for_port
+from tests.support.flower.superlink import flower, tool, wait_for_port
+from tests.support.machines.ports import reserve_ports
+from tests.support.nodes.harness import ENVIRONMENT
 
 HERE = Path(__file__).parent
 APP = HERE / "round_trip_app"

@@ -29,8 +29,8 @@ from benchmarks.flower_compression.vote_speed import format_ratios
 from hierfl.config import Config, make_config
 from hierfl.planning.plan import resolve_config
 from hierfl.units import format_bytes
-from tests.ports import reserve_ports
-from tests.system.harness import ENVIRONMENT, metrics
+from tests.support.machines.ports import reserve_ports
+from tests.support.nodes.harness import ENVIRONMENT, metrics
 
 WAYS: dict[str, dict[str, Any]] = {
     "plain": {},

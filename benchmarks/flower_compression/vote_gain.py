@@ -23,7 +23,7 @@ from benchmarks.accuracy.cifar10 import ALPHAS, prepare_worker, store_pictures
 from benchmarks.accuracy.cifar_runs import DEVICES, TrainingJob, make_data, model, task, train_app
 from benchmarks.common.stored_results import Result, load_or_measure
 from hierfl.experiments.table_formats import format_markdown_table
-from tests.system.harness import metrics
+from tests.support.nodes.harness import metrics
 
 WAYS = {"plain": [], "votes": ["--votes-per-round=8", "--compress"]}
 ROUNDS = 10

@@ -22,8 +22,8 @@ from torch import Tensor
 from benchmarks.common.stored_results import Result, load_or_measure
 from benchmarks.flower_compression.onebit import load_images
 from hierfl.experiments.table_formats import format_markdown_table
-from tests.system.flower_apps import write_app
-from tests.system.harness import hierfl, summary
+from tests.support.apps.flower_apps import write_app
+from tests.support.nodes.harness import hierfl, summary
 
 NODES = 8
 TRAINING_SAMPLES = 24_000

@@ -13,7 +13,7 @@ from hierfl.runs.results import RunResult, load_run_result
 ROUNDS, STEPS = 3, 4
 TINY = (
     "runtime=memory",
-    "data.dataset=tests.system.tiny:load",
+    "data.dataset=tests.support.samples.tiny:load",
     "model={mlp: {hidden: [8]}}",
     f"algorithm.rounds={ROUNDS}",
     f"algorithm.edge_steps={STEPS}",

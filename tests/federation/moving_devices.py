@@ -14,7 +14,12 @@ COMMUTERS = "mobility=tests.truth.commuters:choose_edge"
 
 
 def configure(*sets):
-    plain = ["data.dataset=tests.system.tiny:load", "model=linear", "runtime=memory", EDGES]
+    plain = [
+        "data.dataset=tests.support.samples.tiny:load",
+        "model=linear",
+        "runtime=memory",
+        EDGES,
+    ]
     short = ["algorithm.rounds=6", "algorithm.edge_steps=2"]
     return resolve_config(load_config(None, [*plain, *short, *sets]))
 

@@ -14,7 +14,7 @@ from hierfl.learning.adaptation.new_device import make_new_device_config
 from hierfl.preflight.describe import print_config_summary
 from hierfl.protocol.adaptation_sums import AdaptationSums
 from hierfl.runs.repeated import NextRun
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     NOTHING_HELD_OUT,
     UNCHANGED_PARAMETERS,
     allow_warnings,

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from hierfl import Classification
 from tests.federation.memory_runs import ROUNDS, STEPS, model, run
 from tests.federation.round_times import time_round
-from tests.system import tiny
+from tests.support.samples import tiny
 
 EXAMPLES = {"east-0": 40, "east-1": 100, "east-2": 160, "west-0": 200}
 SIZES = {"east-0": 30, "east-1": 3, "east-2": 12, "west-0": 5}

@@ -24,7 +24,7 @@ from hierfl.protocol.messages import BaseAck
 from hierfl.rounds.evaluation_history import GroupEvaluation
 from hierfl.runs.coverage import Coverage
 from hierfl.runs.repeated import NextRun
-from tests.expected_warnings import ABSENT_NODES, expect_warnings
+from tests.support.suite.expected_warnings import ABSENT_NODES, expect_warnings
 
 SAMPLES = {"a": 10, "b": 30, "c": 20}
 ONE_EDGE = "edges=[{name: e, devices: [a, b]}]"
@@ -34,7 +34,7 @@ NEIGHBOURS = "[{name: e, devices: [a, c]}, {name: f, devices: [b]}]"
 MOVING_TREES = [f"edges={NEIGHBOURS}", f"edges=[{{name: r, rounds: 2, edges: {NEIGHBOURS}}}]"]
 MOVES = "mobility=tests.federation.test_changing_devices:choose_edge"
 SETS = [
-    "data.dataset=tests.system.tiny:load",
+    "data.dataset=tests.support.samples.tiny:load",
     "model=mlp",
     "runtime=memory",
     "algorithm.edge_steps=1",

@@ -13,8 +13,8 @@ from hierfl.datastats.facts import Facts, FactsConflict, merge_facts
 from hierfl.learning.data.dataset_classes import match_dataset_classes
 from hierfl.learning.inference.evaluate_files import evaluate_saved_model
 from hierfl.rounds.enrolment import describe_incompatibility
-from tests.class_loaders import NAMES, Moves, make_topology, read_answers
-from tests.expected_warnings import (
+from tests.support.samples.class_loaders import NAMES, Moves, make_topology, read_answers
+from tests.support.suite.expected_warnings import (
     LACKING_CLASSES,
     RENUMBERED_CLASSES,
     SAME_DATA,
@@ -78,7 +78,7 @@ def test_a_node_without_names_trains_with_data_sets_that_have_them(tmp_path, cap
 
 
 @pytest.mark.parametrize("partition", ["own", "iid"])
-@pytest.mark.parametrize("task", ["classification", "tests.class_loaders:Mixup"])
+@pytest.mark.parametrize("task", ["classification", "tests.support.samples.class_loaders:Mixup"])
 @pytest.mark.some(2)
 def test_a_model_needs_no_outputs_for_last_classes_without_samples(tmp_path, partition, task):
     topology = make_topology(partition, form="classes", absent=NAMES[2:]) | {"task": task}

@@ -28,13 +28,13 @@ from hierfl.planning.plan import resolve_config
 from hierfl.runs.folder import change_run_config
 from hierfl.shipping.project_files import list_project_files
 from hierfl.shipping.requirements import needs_torch
-from tests.expected_warnings import (
+from tests.federation import strategy_project as project
+from tests.support.suite.expected_warnings import (
     LACKING_CLASSES,
     NO_BETTER_THAN_BASELINE,
     allow_warnings,
     expect_warnings,
 )
-from tests.federation import strategy_project as project
 
 OWN = f"{project.__name__}:"
 LR = 0.02

@@ -9,8 +9,8 @@ import pytest
 from hierfl import load_model, run
 from hierfl.cli import results
 from hierfl.errors import ConfigError
-from tests.expected_warnings import DIFFERENT_UNITS, expect_warnings
 from tests.federation.offset_sensors import write_offset_sensors
+from tests.support.suite.expected_warnings import DIFFERENT_UNITS, expect_warnings
 
 ROWS_OF_B = {"level": [29, 31]}
 

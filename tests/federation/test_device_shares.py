@@ -13,7 +13,7 @@ from hierfl.cloud.views.summary import format_summary_lines
 from hierfl.runs.status import read_status
 from hierfl.runs.step_record import read_step_record
 from tests.federation.memory_runs import run
-from tests.system import tiny
+from tests.support.samples import tiny
 
 SAMPLES = {"a": 60, "b": 40, "c": 100, "d": 200}
 ROUNDS = 6

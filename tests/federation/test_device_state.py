@@ -8,8 +8,12 @@ from hierfl import load_model, run
 from hierfl.config import make_config
 from hierfl.config.formats import convert_for_nodes
 from hierfl.learning.inference.export import export_model
-from tests.expected_warnings import DIFFERENT_UNITS, NO_BETTER_THAN_BASELINE, allow_warnings
 from tests.federation.offset_sensors import OFFSETS, write_offset_sensors
+from tests.support.suite.expected_warnings import (
+    DIFFERENT_UNITS,
+    NO_BETTER_THAN_BASELINE,
+    allow_warnings,
+)
 
 
 def build(facts):

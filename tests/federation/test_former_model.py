@@ -16,7 +16,7 @@ from hierfl.planning.plan import resolve_config
 from hierfl.runs.repeated import NextRun, find_last_model
 
 SETS = [
-    "data.dataset=tests.system.tiny:load",
+    "data.dataset=tests.support.samples.tiny:load",
     "model=mlp",
     "runtime=memory",
     "repeat={every: 1s}",

@@ -13,7 +13,7 @@ from hierfl.errors import HierflError
 from hierfl.learning.training.tasks import BUILTIN_TASKS
 from hierfl.process import log_throttle
 from tests.federation import gpu_tasks, memory_runs
-from tests.imitated_gpu import imitate_gpus
+from tests.support.machines.imitated_gpu import imitate_gpus
 
 MODULE = gpu_tasks.__name__
 SHORT = (

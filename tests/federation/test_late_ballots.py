@@ -20,9 +20,9 @@ from hierfl.deploy.replay.main import replay_run
 from hierfl.errors import ConfigError
 from hierfl.planning.plan import collect_config_notes, resolve_config
 from hierfl.runs.step_record import read_step_record
-from tests.expected_warnings import allow_warnings
 from tests.federation.memory_runs import model, run
-from tests.system import tiny
+from tests.support.samples import tiny
+from tests.support.suite.expected_warnings import allow_warnings
 
 pytestmark = allow_warnings("little say")
 

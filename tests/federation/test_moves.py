@@ -27,7 +27,7 @@ from hierfl.protocol.messages import Base, make_request_messages
 from hierfl.protocol.placement import DevicePlacement
 from hierfl.rounds.placer import DevicePlacer
 from tests.federation.moving_devices import COMMUTERS, configure, run
-from tests.system.harness import metrics, summary
+from tests.support.nodes.harness import metrics, summary
 
 HERE = "tests.federation.test_moves"
 

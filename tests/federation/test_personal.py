@@ -23,10 +23,10 @@ from hierfl.planning.plan import make_plan, resolve_config
 from hierfl.protocol.messages import Base
 from hierfl.protocol.vectors import vector_to_bytes
 from hierfl.runs.model_folder import read_run_info
-from tests.expected_warnings import LACKING_CLASSES, allow_warnings, expect_warnings
+from tests.support.suite.expected_warnings import LACKING_CLASSES, allow_warnings, expect_warnings
 
 SETS = [
-    "data.dataset=tests.system.tiny:load",
+    "data.dataset=tests.support.samples.tiny:load",
     "model=mlp",
     "runtime=memory",
     "personal=['3.*']",

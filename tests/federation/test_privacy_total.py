@@ -17,7 +17,7 @@ from hierfl.planning.plan import resolve_config
 from hierfl.planning.privacy import check_new_run_budget
 from hierfl.protocol.privacy_history import decode_history
 from hierfl.runs.privacy_records import collect_run_records, sum_records
-from tests.expected_warnings import UNCHANGED_PARAMETERS, allow_warnings
+from tests.support.suite.expected_warnings import UNCHANGED_PARAMETERS, allow_warnings
 
 dp = pytest.importorskip("dp_accounting")
 
@@ -37,7 +37,7 @@ def true_epsilon(*runs):
 
 def make(*sets):
     base = [
-        "data.dataset=tests.system.tiny:load",
+        "data.dataset=tests.support.samples.tiny:load",
         "model=linear",
         "runtime=memory",
         "edges=[{name: e, devices: [a]}]",

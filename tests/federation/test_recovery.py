@@ -14,12 +14,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hierfl.config import CLOUD, load_config
-from tests.effort import cases
 from tests.federation.crashing_nodes import (
     MOMENTS,
     SETS,
     run,
 )
+from tests.support.suite.effort import cases
 
 REGION = "{name: region, rounds: 2, edges: [{name: a, devices: 2}, {name: b, devices: 1}]}"
 NESTED = f"{{name: outer, edges: [{REGION}, {{name: c, devices: 1}}]}}"

@@ -4,7 +4,7 @@ import numpy as np
 
 import hierfl
 from hierfl.config import load_config
-from tests.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
+from tests.support.suite.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
 from tests.unit.learning.split_tables import LOG, NOISE, TIMES, write_log
 
 

@@ -29,9 +29,9 @@ from hierfl.protocol.vectors import hash_model, vector_to_bytes
 from hierfl.secure.keys import bitmap_to_positions, generate_private_key, positions_to_bitmap
 from hierfl.tls.authority import make_certificates
 from hierfl.tls.identity import NodeIdentity
-from tests.effort import cases
 from tests.federation.crashing_nodes import MOMENTS, run
 from tests.federation.toy import LAYOUT, MASKED, TARGETS, Toy, ToyModel, toy, toy_device
+from tests.support.suite.effort import cases
 
 FEEDBACK = {"ef-lion", "ef-signsgd", "ef-fedavg"}
 """Their ballots have another form; see tests/unit/algorithms/test_common_scales.py."""

@@ -6,7 +6,7 @@ from torch import nn
 
 import hierfl
 from hierfl.errors import ConfigError
-from tests.expected_warnings import RENUMBERED_CLASSES, SAME_DATA, expect_warnings
+from tests.support.suite.expected_warnings import RENUMBERED_CLASSES, SAME_DATA, expect_warnings
 
 HERE = "tests.federation.test_seen_classes"
 LABELS = ["walk", "jump", "run", "idle"]

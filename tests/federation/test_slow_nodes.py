@@ -20,7 +20,7 @@ SETTLED = 8
 
 TINY = (
     "runtime=memory",
-    "data.dataset=tests.system.tiny:load",
+    "data.dataset=tests.support.samples.tiny:load",
     "model=linear",
     f"algorithm.rounds={ROUNDS}",
     "algorithm.edge_steps=1",

@@ -20,7 +20,7 @@ from hierfl.runs.model_choice import choose_model
 TOPOLOGY = """
 runtime: memory
 model: linear
-data: {dataset: "tests.system.tiny:load"}
+data: {dataset: "tests.support.samples.tiny:load"}
 algorithm: {edge_steps: 2, rounds: 10, schedule: constant}
 edges: [{name: east, devices: [pi-1, pi-2]}]
 """

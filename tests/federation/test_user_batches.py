@@ -8,8 +8,8 @@ from safetensors.torch import load_model
 from torch import nn
 
 import hierfl
-from tests.class_loaders import make_topology
-from tests.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
+from tests.support.samples.class_loaders import make_topology
+from tests.support.suite.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
 
 
 class InPlace(nn.Linear):

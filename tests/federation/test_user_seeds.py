@@ -8,12 +8,16 @@ import torch
 
 import hierfl
 from hierfl.errors import HierflError
-from tests import class_loaders
-from tests.class_loaders import make_topology
+from tests.support.samples import class_loaders
+from tests.support.samples.class_loaders import make_topology
 
 
 @pytest.mark.parametrize(
-    "code", [{"task": "tests.class_loaders:Mixup"}, {"model": "tests.class_loaders:build_jitter"}]
+    "code",
+    [
+        {"task": "tests.support.samples.class_loaders:Mixup"},
+        {"model": "tests.support.samples.class_loaders:build_jitter"},
+    ],
 )
 def test_numpy_and_random_are_seeded(tmp_path, code):
     results = []
@@ -31,7 +35,7 @@ def test_numpy_and_random_are_seeded(tmp_path, code):
 @pytest.mark.parametrize("function", ["deal_unseeded", "deal_by_process"])
 def test_partitions_that_differ_are_refused(tmp_path, function):
     topology = make_topology("function") | {"runtime": "process"}
-    topology["data"]["partition"]["function"] = f"tests.class_loaders:{function}"
+    topology["data"]["partition"]["function"] = f"tests.support.samples.class_loaders:{function}"
     with pytest.raises(HierflError, match="gives another result"):
         hierfl.run(topology, out=tmp_path, progress=False)
 
@@ -42,7 +46,9 @@ def test_a_partition_gets_the_first_draw_of_its_modules_generator(tmp_path, monk
     hashes = set()
     for function in ("deal_by_module_rng", "deal_by_new_rng"):
         topology = make_topology("function") | {"runtime": runtime}
-        topology["data"]["partition"]["function"] = f"tests.class_loaders:{function}"
+        topology["data"]["partition"]["function"] = (
+            f"tests.support.samples.class_loaders:{function}"
+        )
         run = hierfl.run(topology, out=tmp_path / function, progress=False)
         hashes.add(run.summary["model_sha256"])
     assert len(hashes) == 1

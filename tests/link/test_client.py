@@ -36,7 +36,7 @@ from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from tests.link.raw import RawParent
 from tests.link.trees import LIMIT_S, Leaf, echo_app, echoing, say
-from tests.ports import reserve_address
+from tests.support.machines.ports import reserve_address
 
 WELCOME = frames.encode_welcome(run="run-7", node_id=5, model="m", max_frame=1000)
 

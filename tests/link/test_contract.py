@@ -25,7 +25,7 @@ from hierfl.link.roster import MAX_MISSED
 from tests.link.conftest import Grow
 from tests.link.logs import On
 from tests.link.trees import LIMIT_S, Tree, heard, say, text
-from tests.polling_flower.polling_start import push_and_poll
+from tests.support.flower.polling_flower.polling_start import push_and_poll
 
 LOG = logging.getLogger("hierfl.link")
 

@@ -19,9 +19,9 @@ from hierfl.link import flower_compat, frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.link_grid import LinkGrid
 from hierfl.process.log_throttle import MAX_LINES_PER_PEER
-from tests.effort import cases
 from tests.link.raw import RawChild, hello
 from tests.link.trees import family, heard, say, text
+from tests.support.suite.effort import cases
 from tests.unit.mutation import Mutator
 
 MAX_FRAME = 50_000

@@ -24,7 +24,7 @@ from hierfl.process.program import RUN_SECRET_VARIABLE
 from hierfl.rounds.between_runs import hold_children_between_runs
 from tests.link.raw import RawChild
 from tests.link.trees import LIMIT_S
-from tests.ports import reserve_ports
+from tests.support.machines.ports import reserve_ports
 
 PARENT = "garden"
 

@@ -16,10 +16,10 @@ from typing import Any
 
 import yaml
 
-from tests import warm_start
 from tests.manual.given import give
 from tests.manual.pages import Block, blocks
-from tests.ports import reserve_address
+from tests.support.machines.ports import reserve_address
+from tests.support.nodes import warm_start
 from tests.unit.conftest import Run
 
 SHORT = ["runtime=memory", "algorithm.rounds=1", "algorithm.edge_steps=2"]

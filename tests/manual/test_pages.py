@@ -7,9 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.expected_warnings import NO_BETTER_THAN_BASELINE, NOTHING_HELD_OUT, allow_warnings
 from tests.manual.pages import BENCHMARK_PAGES, BENCHMARKS, MANUAL
 from tests.manual.reader import Reader, is_shown
+from tests.support.suite.expected_warnings import (
+    NO_BETTER_THAN_BASELINE,
+    NOTHING_HELD_OUT,
+    allow_warnings,
+)
 from tests.unit.conftest import Run, hierfl, quiet  # noqa: F401
 
 AS_TYPED = [pytest.mark.slow(cases=None), pytest.mark.system, pytest.mark.timeout(3600)]

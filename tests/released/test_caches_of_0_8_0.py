@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from tests.ports import reserve_address
 from tests.released.history import unpack_release
-from tests.system.harness import ENVIRONMENT, started, summary
+from tests.support.machines.ports import reserve_address
+from tests.support.nodes.harness import ENVIRONMENT, started, summary
 from tests.truth import first_pass
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=None)]

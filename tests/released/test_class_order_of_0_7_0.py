@@ -13,11 +13,11 @@ import torch
 import yaml
 
 import hierfl
-from tests import class_loaders
-from tests.class_loaders import NAMES, make_topology, read_answers
-from tests.ports import reserve_address
 from tests.released.history import unpack_release
-from tests.system.harness import LIMIT_S, wait_until
+from tests.support.machines.ports import reserve_address
+from tests.support.nodes.harness import LIMIT_S, wait_until
+from tests.support.samples import class_loaders
+from tests.support.samples.class_loaders import NAMES, make_topology, read_answers
 
 pytestmark = [
     pytest.mark.system,

@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.ports import reserve_ports
 from tests.released.history import unpack_release
-from tests.system.harness import LIMIT_S, hierfl, line_with, started, summary
+from tests.support.machines.ports import reserve_ports
+from tests.support.nodes.harness import LIMIT_S, hierfl, line_with, started, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from tests import warm_start
 from tests.released.history import COMMITS
 from tests.released.kept_names import HERE, NOT_KEPT, is_kept
+from tests.support.nodes import warm_start
 
 PROGRAMS = sorted(file.parent for file in HERE.glob("*/*/run.sh"))
 QUICK_PROGRAM = HERE / "01ac878/07-stored-run"

@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from tests.ports import reserve_address
 from tests.released.history import unpack_release
-from tests.system.harness import ENVIRONMENT, hierfl, metrics, started
+from tests.support.machines.ports import reserve_address
+from tests.support.nodes.harness import ENVIRONMENT, hierfl, metrics, started
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=None), pytest.mark.timeout(600)]
 

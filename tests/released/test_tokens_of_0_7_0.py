@@ -8,9 +8,9 @@ import yaml
 
 from hierfl.config.formats import upgrade_config
 from hierfl.runs.stored_model import parse_model_json
-from tests.ports import reserve_address
 from tests.released.history import unpack_release
-from tests.system.harness import ENVIRONMENT, hierfl, started, summary
+from tests.support.machines.ports import reserve_address
+from tests.support.nodes.harness import ENVIRONMENT, hierfl, started, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=None)]
 

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from tests.system.containers import (
+from tests.support.machines.containers import (
     BESIDE_DOCKER,
     DOCKER,
     PODMAN,

@@ -18,9 +18,9 @@ import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.system.example_scripts import check_compose_commands
-from tests.system.first_use import ROOT, first_commands, first_environment
-from tests.system.harness import summary
+from tests.support.flower.example_scripts import check_compose_commands
+from tests.support.nodes.first_use import ROOT, first_commands, first_environment
+from tests.support.nodes.harness import summary
 
 RUN = ["--set", "data.dataset=digits", "--set", "model=mlp", "--set", "algorithm.rounds=1"]
 """A run that costs next to nothing."""

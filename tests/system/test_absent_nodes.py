@@ -12,7 +12,15 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.ports import PortReservations
-from tests.system.harness import ENVIRONMENT, LIMIT_S, command, hierfl, metrics, summary, wait_until
+from tests.support.nodes.harness import (
+    ENVIRONMENT,
+    LIMIT_S,
+    command,
+    hierfl,
+    metrics,
+    summary,
+    wait_until,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(10 * LIMIT_S)]
 

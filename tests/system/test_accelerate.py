@@ -14,8 +14,9 @@ from typing import Any
 
 import pytest
 
-from tests.system.flower_apps import OLDER, PROBE, STUCK, write_app
-from tests.system.harness import (
+from tests.support.apps.flower_apps import OLDER, PROBE, STUCK, write_app
+from tests.support.flower.superlink import EXAMPLE, flower, tool
+from tests.support.nodes.harness import (
     ENVIRONMENT,
     LIKE_MACOS,
     LIMIT_S,
@@ -25,7 +26,6 @@ from tests.system.harness import (
     wait_gone,
     wait_until,
 )
-from tests.system.superlink import EXAMPLE, flower, tool
 
 pytestmark = pytest.mark.system
 
@@ -82,7 +82,11 @@ def test_an_app_of_the_older_kind_runs(tmp_path: Path) -> None:
 @pytest.mark.parametrize("older", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_strategy_waits_for_no_more_nodes_than_there_are(older: bool, tmp_path: Path) -> None:
     """Flower's FedAvg wants two."""
-    app = write_app(tmp_path / "app", OLDER) if older else Path(__file__).parent / "apps" / "numpy"
+    app = (
+        write_app(tmp_path / "app", OLDER)
+        if older
+        else Path(__file__).parents[1] / "support/apps/stock" / "numpy"
+    )
     _, printed = run_app(app, 1, tmp_path)
     assert "are reduced to 1, the number of nodes" in printed
 

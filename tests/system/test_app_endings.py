@@ -14,11 +14,19 @@ import pytest
 from safetensors.numpy import load_file
 
 from hierfl import load_node_state
-from tests.system import ending_app
-from tests.system.ending_app import FAULTY_ROUND, ROUNDS
-from tests.system.flower_apps import write_app
-from tests.system.harness import LIMIT_S, hierfl, metrics, nodes, started, summary, wait_until
-from tests.system.small_disk import mount_disk
+from tests.support.apps import ending_app
+from tests.support.apps.ending_app import FAULTY_ROUND, ROUNDS
+from tests.support.apps.flower_apps import write_app
+from tests.support.machines.small_disk import mount_disk
+from tests.support.nodes.harness import (
+    LIMIT_S,
+    hierfl,
+    metrics,
+    nodes,
+    started,
+    summary,
+    wait_until,
+)
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(4 * LIMIT_S)]
 

@@ -12,9 +12,9 @@ from collections import Counter
 import pytest
 
 from hierfl.runs.node_table import read_node_table
-from tests.system.failover_site import WAIT_S, open_site
-from tests.system.flower_apps import write_app
-from tests.system.harness import LIMIT_S, hierfl, metrics, summary
+from tests.support.apps.flower_apps import write_app
+from tests.support.nodes.failover_site import WAIT_S, open_site
+from tests.support.nodes.harness import LIMIT_S, hierfl, metrics, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(4 * WAIT_S)]
 

@@ -12,8 +12,8 @@ import pytest
 from safetensors.numpy import load_file
 
 from tests.released.history import unpack_release
-from tests.system.flower_apps import OLDER, write_app
-from tests.system.harness import LIMIT_S, hierfl, line_with, started, summary
+from tests.support.apps.flower_apps import OLDER, write_app
+from tests.support.nodes.harness import LIMIT_S, hierfl, line_with, started, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=None), pytest.mark.timeout(400)]
 

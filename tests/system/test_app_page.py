@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.browser import chromium
-from tests.system.harness import LIMIT_S, address, hierfl, metrics, started, summary
-from tests.system.stock_apps import APPS, write_topology
+from tests.support.apps.stock_apps import APPS, write_topology
+from tests.support.machines.browser import chromium
+from tests.support.nodes.harness import LIMIT_S, address, hierfl, metrics, started, summary
 
 pytestmark = pytest.mark.system
 

@@ -7,9 +7,9 @@ import re
 import pytest
 
 from hierfl.units import format_bytes
-from tests.system.failover_site import WAIT_S
-from tests.system.flower_apps import write_app
-from tests.system.harness import hierfl, metrics, summary
+from tests.support.apps.flower_apps import write_app
+from tests.support.nodes.failover_site import WAIT_S
+from tests.support.nodes.harness import hierfl, metrics, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(2 * WAIT_S)]
 

@@ -14,11 +14,11 @@ from safetensors.numpy import load_file
 
 from hierfl import load_node_state
 from tests.released.history import unpack_release
-from tests.system import personal_app, secagg_app
-from tests.system.failover_site import WAIT_S, open_site
-from tests.system.flower_apps import write_app
-from tests.system.harness import hierfl, nodes, started, summary, wait_until
-from tests.system.personal_app import ROUNDS
+from tests.support.apps import personal_app, secagg_app
+from tests.support.apps.flower_apps import write_app
+from tests.support.apps.personal_app import ROUNDS
+from tests.support.nodes.failover_site import WAIT_S, open_site
+from tests.support.nodes.harness import hierfl, nodes, started, summary, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(4 * WAIT_S)]
 

@@ -8,10 +8,10 @@ import pytest
 
 from hierfl.runs.node_table import read_node_table
 from hierfl.runs.status import format_status, read_status
-from tests.system.failover_site import WAIT_S, open_site
-from tests.system.flower_apps import write_app
-from tests.system.harness import hierfl, started, summary, wait_until
-from tests.system.voting_app import APP, STEPS
+from tests.support.apps.flower_apps import write_app
+from tests.support.apps.voting_app import APP, STEPS
+from tests.support.nodes.failover_site import WAIT_S, open_site
+from tests.support.nodes.harness import hierfl, started, summary, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(2 * WAIT_S)]
 

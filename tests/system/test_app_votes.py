@@ -12,12 +12,14 @@ from contextlib import ExitStack
 import pytest
 
 from hierfl.runs.node_table import read_node_table
-from tests.ports import reserve_ports
 from tests.released.history import unpack_release
-from tests.system.browser import chromium
-from tests.system.failover_site import WAIT_S, open_site
-from tests.system.flower_apps import OLDER, write_app
-from tests.system.harness import (
+from tests.support.apps.flower_apps import OLDER, write_app
+from tests.support.apps.regression_app import write_regression_app
+from tests.support.apps.voting_app import APP, CLIENT_SCRIPT, SERVER_SCRIPT, STEPS, read_voters
+from tests.support.machines.browser import chromium
+from tests.support.machines.ports import reserve_ports
+from tests.support.nodes.failover_site import WAIT_S, open_site
+from tests.support.nodes.harness import (
     ENVIRONMENT,
     address,
     command,
@@ -27,8 +29,6 @@ from tests.system.harness import (
     summary,
     wait_until,
 )
-from tests.system.regression_app import write_regression_app
-from tests.system.voting_app import APP, CLIENT_SCRIPT, SERVER_SCRIPT, STEPS, read_voters
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(2 * WAIT_S)]
 

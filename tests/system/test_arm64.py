@@ -1,7 +1,8 @@
 """The image built for 64-bit Arm: a device in it votes with others on this machine's processor.
 
 Run by `make test-containers` alone. Where this machine has another processor, that one is emulated;
-for this qemu must be registered in the kernel, and tests/system/arm64_base.sh make a base.
+for this, qemu must be registered in the kernel, and tests/support/machines/arm64_base.sh must have
+made a base image.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.ports import PortReservations
-from tests.system.containers import PODMAN, ROOT
-from tests.system.harness import LIMIT_S, started, summary
+from tests.support.machines.containers import PODMAN, ROOT
+from tests.support.nodes.harness import LIMIT_S, started, summary
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(7200)]
 
@@ -40,7 +41,7 @@ def image() -> None:
     if platform.machine() != "aarch64" and not QEMU.exists():
         pytest.skip(f"programs for arm64 do not run here: no {QEMU} (Debian: qemu-user-static)")
     if subprocess.run(["podman", "image", "exists", BASE]).returncode:
-        pytest.skip(f"there is no image {BASE}: tests/system/arm64_base.sh makes it")
+        pytest.skip(f"there is no image {BASE}: tests/support/machines/arm64_base.sh makes it")
     PODMAN.type(
         "podman build --arch arm64 --format docker -t hierfl -f deploy/Dockerfile .",
         ROOT,

@@ -8,7 +8,16 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.ports import PortReservations
-from tests.system.harness import DIGITS, LIMIT_S, TINY, hierfl, metrics, nodes, started, summary
+from tests.support.nodes.harness import (
+    DIGITS,
+    LIMIT_S,
+    TINY,
+    hierfl,
+    metrics,
+    nodes,
+    started,
+    summary,
+)
 
 pytestmark = pytest.mark.system
 

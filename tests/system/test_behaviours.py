@@ -18,10 +18,10 @@ from flwr import common
 
 import hierfl.flower
 from hierfl.process.ports import wait_until_listening
-from tests.ports import reserve_address
-from tests.system.behaviours import BEHAVIOURS, CLIENTS, pack
-from tests.system.daemon_threads import call_in_thread
-from tests.system.harness import ENVIRONMENT, LIMIT_S, command, wait_until
+from tests.support.apps.behaviours import BEHAVIOURS, CLIENTS, pack
+from tests.support.machines.ports import reserve_address
+from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, command, wait_until
+from tests.support.waiting.daemon_threads import call_in_thread
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=7)]
 

@@ -20,9 +20,9 @@ import pytest
 
 from hierfl.clients.micro.board_folder import BoardOptions, write_board_folder
 from hierfl.runs.node_table import read_node_table
-from tests.boards import BEST_COMMAND, CPYTHON_COMMAND, hierfl_micro, write_rows
-from tests.system.board_site import LIMIT_S, Site, find_gateway, make_keys
-from tests.system.harness import ROOT, hierfl, metrics, summary, wait_until
+from tests.support.boards.board_site import LIMIT_S, Site, find_gateway, make_keys
+from tests.support.boards.boards import BEST_COMMAND, CPYTHON_COMMAND, hierfl_micro, write_rows
+from tests.support.nodes.harness import ROOT, hierfl, metrics, summary, wait_until
 
 SENSOR_PROGRAM = """
 import random, sys, time

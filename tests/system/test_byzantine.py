@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import hierfl, summary
+from tests.support.nodes.harness import hierfl, summary
 
 pytestmark = pytest.mark.slow
 

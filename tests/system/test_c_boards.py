@@ -23,8 +23,9 @@ from safetensors.numpy import load_file
 from sklearn.datasets import load_digits
 
 from hierfl import load_model
-from tests.boards import GESTURES, write_gestures
-from tests.c_boards import (
+from tests.support.boards.board_site import Site, find_gateway, make_keys
+from tests.support.boards.boards import GESTURES, write_gestures
+from tests.support.boards.c_boards import (
     TEST_SOURCES,
     WARNINGS,
     build_sketch,
@@ -34,8 +35,7 @@ from tests.c_boards import (
     run_build,
     write_c_folder,
 )
-from tests.system.board_site import Site, find_gateway, make_keys
-from tests.system.harness import hierfl, metrics, summary
+from tests.support.nodes.harness import hierfl, metrics, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 

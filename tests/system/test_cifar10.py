@@ -16,7 +16,7 @@ from sklearn.metrics import accuracy_score
 from benchmarks.accuracy import cifar10, cifar_runs
 from benchmarks.accuracy.cifar_runs import STEPS, TrainingJob, make_data, model, task
 from hierfl.learning.runtime.torch_settings import import_torchvision
-from tests.system.harness import summary
+from tests.support.nodes.harness import summary
 
 pytestmark = pytest.mark.medium
 

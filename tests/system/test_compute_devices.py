@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.system.device_tables import arguments
-from tests.system.harness import ENVIRONMENT, LIMIT_S, hierfl, summary
+from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, hierfl, summary
+from tests.support.samples.device_tables import arguments
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 
@@ -36,7 +36,7 @@ def processor(request: pytest.FixtureRequest) -> str:
     ("algorithm", "model"),
     [
         ("hier-signsgd", "cnn"),
-        ("hier-signsgd", "tests.system.recurrent:build"),
+        ("hier-signsgd", "tests.support.samples.recurrent:build"),
         ("ef-lion", "mlp"),
         ("hier-sgd", "mlp"),
     ],
@@ -51,7 +51,7 @@ def test_devices_share_a_compute_device_and_learn_the_same_after_a_kill(
     assert done.returncode == 0, done.stderr
     assert summary(memory)["accuracy"] > 0.4  # 0.1 without learning
 
-    script = Path(__file__).with_name("sabotaged_run.py")
+    script = Path(__file__).parents[1] / "support/nodes/sabotaged_run.py"
     moment = ["east-0", "hierfl.clients.device:TrainingDevice._compute_ballot@23:after", "east-0"]
     done = subprocess.run(
         [sys.executable, str(script), str(out), *moment, *chosen, "restart=always"],

@@ -23,9 +23,10 @@ from safetensors.numpy import load
 
 from tests.manual.pages import blocks
 from tests.manual.reader import is_shown
-from tests.system import voting_app
-from tests.system.browser import chromium
-from tests.system.containers import (
+from tests.support.apps import voting_app
+from tests.support.apps.flower_apps import write_app
+from tests.support.machines.browser import chromium
+from tests.support.machines.containers import (
     COMMAND_LIMIT_S,
     COMPOSE_IN_IMAGE,
     DOCKER,
@@ -37,10 +38,9 @@ from tests.system.containers import (
     wait_for,
     with_engines,
 )
-from tests.system.edited_project import MISMATCH, write_network
-from tests.system.flower_apps import write_app
-from tests.system.harness import hierfl, summary
-from tests.system.slow_device import ALWAYS_SLEEPING_TASK, TOPOLOGY
+from tests.support.nodes.harness import hierfl, summary
+from tests.support.samples.edited_project import MISMATCH, write_network
+from tests.support.samples.slow_device import ALWAYS_SLEEPING_TASK, TOPOLOGY
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(3600)]
 

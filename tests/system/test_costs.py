@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import hierfl, line_with, metrics, started, wait_until
+from tests.support.nodes.harness import hierfl, line_with, metrics, started, wait_until
 
 pytestmark = pytest.mark.system
 
 TREE = """
 model: mlp
-data: {dataset: "tests.system.tiny:load"}
+data: {dataset: "tests.support.samples.tiny:load"}
 algorithm: {edge_steps: 4, rounds: 100000}
 edges: [{name: north, edges: [{name: east, devices: [pi-1, pi-2, pi-3]}]}]
 hosts: {both: [pi-2, pi-3]}

@@ -20,10 +20,10 @@ from hierfl.config import load_config
 from hierfl.deploy.resolver import format_pins
 from hierfl.deploy.ssh.package import prepare_install_package
 from hierfl.shipping.project_files import list_project_files
-from tests.system import machines
-from tests.system.containers import COMPOSE_IN_IMAGE, DOCKER, ROOT, with_engines
-from tests.system.harness import ENVIRONMENT, metrics, summary
-from tests.system.lab_federation import Federation
+from tests.support.machines import machines
+from tests.support.machines.containers import COMPOSE_IN_IMAGE, DOCKER, ROOT, with_engines
+from tests.support.machines.lab_federation import Federation
+from tests.support.nodes.harness import ENVIRONMENT, metrics, summary
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(3600)]
 

@@ -20,8 +20,8 @@ from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.fleet import HostFleet
 from hierfl.deploy.ssh.units import get_cloud_run_folder, get_unit_file_path
-from tests.system.board_site import Site, make_keys
-from tests.system.harness import metrics
+from tests.support.boards.board_site import Site, make_keys
+from tests.support.nodes.harness import metrics
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 

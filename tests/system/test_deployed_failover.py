@@ -20,8 +20,8 @@ from hierfl.deploy.ssh.inventory import HostPaths
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.planning.plan import resolve_config
 from hierfl.shipping.project_files import list_project_files
-from tests.system.failover_site import WAIT_S, open_site
-from tests.system.harness import ENVIRONMENT, metrics, summary
+from tests.support.nodes.failover_site import WAIT_S, open_site
+from tests.support.nodes.harness import ENVIRONMENT, metrics, summary
 
 pytestmark = [
     pytest.mark.system,

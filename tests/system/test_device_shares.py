@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.system.harness import TINY, hierfl, summary
+from tests.support.nodes.harness import TINY, hierfl, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.medium]
 

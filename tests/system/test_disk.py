@@ -13,7 +13,8 @@ import pytest
 
 from hierfl.checkpoint.store import CheckpointStore, RunCheckpoints
 from hierfl.config import CLOUD
-from tests.system.harness import (
+from tests.support.machines.small_disk import Disk, mount_disk
+from tests.support.nodes.harness import (
     ENVIRONMENT,
     LIMIT_S,
     TINY,
@@ -26,7 +27,6 @@ from tests.system.harness import (
     started,
     summary,
 )
-from tests.system.small_disk import Disk, mount_disk
 
 pytestmark = pytest.mark.system
 

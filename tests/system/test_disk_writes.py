@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import ENVIRONMENT, LIMIT_S, TINY, command, hierfl
+from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, TINY, command, hierfl
 
 pytestmark = [pytest.mark.system, pytest.mark.medium]
 

@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 
-from tests.ports import reserve_ports
-from tests.system.flower_apps import write_app
-from tests.system.harness import hierfl, line_with, nodes, started
-from tests.system.stock_apps import APPS, assert_equal, run_app, write_topology
+from tests.support.apps.flower_apps import write_app
+from tests.support.apps.stock_apps import APPS, assert_equal, run_app, write_topology
+from tests.support.machines.ports import reserve_ports
+from tests.support.nodes.harness import hierfl, line_with, nodes, started
 
 pytestmark = pytest.mark.system
 
@@ -37,7 +37,7 @@ def test_fedavg_at_both_tiers_is_flat_fedavg(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_flower_that_polls_gives_the_same_model(tmp_path: Path) -> None:
-    """Up to the last bit, with the same payload; see tests/polling_flower."""
+    """Up to the last bit, with the same payload; see tests/support/flower/polling_flower."""
 
     def run(out: str, **environment: str) -> tuple[Any, Any]:
         results = tmp_path / out / "results.json"
@@ -48,7 +48,7 @@ def test_a_flower_that_polls_gives_the_same_model(tmp_path: Path) -> None:
         summary = json.loads((tmp_path / out / "summary.json").read_text())
         return json.loads(results.read_text()), summary["bytes"]
 
-    polling = str(Path(__file__).parents[1] / "polling_flower")
+    polling = str(Path(__file__).parents[1] / "support/flower/polling_flower")
     assert run("polled", PYTHONPATH=polling) == run("waited")
 
 

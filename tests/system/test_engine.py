@@ -18,8 +18,8 @@ from hierfl.deploy.flower.commands import SuperLinkSpec
 from hierfl.deploy.flower.own_app import write_hierfl_app as write_own_app
 from hierfl.deploy.flower.up import add_connections
 from hierfl.process.ports import PortReservations
-from tests.otlp_collector import collector, points
-from tests.system.engine import (
+from tests.support.apps.flower_apps import EMPTY, write_app
+from tests.support.flower.engine import (
     LIMIT_S,
     NODES,
     PROGRAMS,
@@ -29,8 +29,8 @@ from tests.system.engine import (
     in_memory,
     seen,
 )
-from tests.system.flower_apps import EMPTY, write_app
-from tests.system.harness import hierfl, line_with, metrics, started, summary, wait_until
+from tests.support.machines.otlp_collector import collector, points
+from tests.support.nodes.harness import hierfl, line_with, metrics, started, summary, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 
@@ -139,7 +139,7 @@ def test_the_clouds_error_names_what_is_missing(tmp_path: Path) -> None:
             seen(run, "or set a smaller `devices` in the run config")
         with here.run(**TINY | {"algorithm.lr": -1.0}, out=str(tmp_path / "b")) as run:
             seen(run, "algorithm.lr: ")
-        with here.run(**TINY | {"data.dataset": "tests.system.tiny:gone"}) as run:
+        with here.run(**TINY | {"data.dataset": "tests.support.samples.tiny:gone"}) as run:
             seen(run, "has no attribute 'gone'")
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.engine import LIMIT_S, engine, seen
-from tests.system.flower_apps import write_app
-from tests.system.harness import wait_until
-from tests.system.stock_apps import APPS, assert_equal, run_app, with_an_edge_tier
+from tests.support.apps.flower_apps import write_app
+from tests.support.apps.stock_apps import APPS, assert_equal, run_app, with_an_edge_tier
+from tests.support.flower.engine import LIMIT_S, engine, seen
+from tests.support.nodes.harness import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.ports import PortReservations
-from tests.system.engine import LIMIT_S, TINY, Engine, ancestors, engine, in_memory, seen
-from tests.system.harness import metrics, started, wait_until
+from tests.support.flower.engine import LIMIT_S, TINY, Engine, ancestors, engine, in_memory, seen
+from tests.support.nodes.harness import metrics, started, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 

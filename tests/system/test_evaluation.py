@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import TINY, hierfl, metrics, nodes, started, summary, wait_until
+from tests.support.nodes.harness import TINY, hierfl, metrics, nodes, started, summary, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 
@@ -20,7 +20,7 @@ def test_all_rounds_pass_while_the_first_is_evaluated_and_the_cloud_is_killed(
     tmp_path: Path,
 ) -> None:
     out, go = tmp_path / "run", tmp_path / "go"
-    sets = [*SETS, "--set", "task=tests.system.patient_task:Patient"]
+    sets = [*SETS, "--set", "task=tests.support.samples.patient_task:Patient"]
 
     def last_round() -> bool:
         return any((out / "checkpoints").glob(f"*/cloud.{ROUNDS + 1}.state"))

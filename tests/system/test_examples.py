@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 from hierfl import load_model
-from tests.system.harness import ENVIRONMENT, hierfl, metrics, started
+from tests.support.nodes.harness import ENVIRONMENT, hierfl, metrics, started
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

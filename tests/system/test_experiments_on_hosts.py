@@ -17,8 +17,8 @@ import yaml
 
 from hierfl.learning.runtime.dataset_sources import IDX_STEMS
 from hierfl.runs.node_table import read_node_table
-from tests.system.harness import ROOT, TINY_DATASET, TINY_FOLDER, hierfl, summary
-from tests.system.machines import INTERPRETER, NET, PATIENCE_S, PORT, PYTHON, Lab, why_not
+from tests.support.machines.machines import INTERPRETER, NET, PATIENCE_S, PORT, PYTHON, Lab, why_not
+from tests.support.nodes.harness import ROOT, TINY_DATASET, TINY_FOLDER, hierfl, summary
 
 pytestmark = [
     pytest.mark.system,

@@ -13,8 +13,8 @@ from hierfl.cloud.views.base import View
 from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.planning.plan import resolve_config
 from hierfl.runs.node_table import read_node_table
-from tests.system.failover_site import PACED_TASK, WAIT_S, open_site
-from tests.system.harness import (
+from tests.support.nodes.failover_site import PACED_TASK, WAIT_S, open_site
+from tests.support.nodes.harness import (
     LIMIT_S,
     TINY,
     hierfl,

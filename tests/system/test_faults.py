@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import (
+from tests.support.nodes.harness import (
     ENVIRONMENT,
     LIMIT_S,
     TINY_DATA,
@@ -127,7 +127,7 @@ def test_a_kill_at_any_moment_changes_no_bit(
 
 def sabotaged(point: tuple[str, ...], out: Path) -> None:
     """Run a federation in which a node is killed at a moment."""
-    script = Path(__file__).with_name("sabotaged_run.py")
+    script = Path(__file__).parents[1] / "support/nodes/sabotaged_run.py"
     done = subprocess.run(
         [sys.executable, str(script), str(out), *point, *SETS],
         capture_output=True,

@@ -11,9 +11,9 @@ import pytest
 import yaml
 
 from hierfl.cli import main
-from tests.ports import reserve_ports
-from tests.system.flower_apps import write_app
-from tests.system.harness import ENVIRONMENT, LIMIT_S, command, line_with, started
+from tests.support.apps.flower_apps import write_app
+from tests.support.machines.ports import reserve_ports
+from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, command, line_with, started
 
 pytestmark = pytest.mark.system
 

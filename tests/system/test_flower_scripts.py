@@ -14,8 +14,8 @@ from hierfl.errors import ConfigError
 from hierfl.flower.scripts.endpoints import make_server_tls
 from hierfl.process.ports import PortReservations, wait_until_listening
 from hierfl.runs.node_table import read_node_table
-from tests.system.example_scripts import EXAMPLE, finish
-from tests.system.harness import ENVIRONMENT
+from tests.support.flower.example_scripts import EXAMPLE, finish
+from tests.support.nodes.harness import ENVIRONMENT
 
 
 class Scripts(ExitStack):

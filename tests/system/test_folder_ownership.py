@@ -16,7 +16,7 @@ import pytest
 from hierfl.config import Config, load_config
 from hierfl.planning.plan import resolve_config
 from hierfl.process.ports import PortReservations
-from tests.system.harness import (
+from tests.support.nodes.harness import (
     LIMIT_S,
     TINY,
     hierfl,

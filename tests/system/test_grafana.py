@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from tests.ports import reserve_ports
-from tests.system.harness import LIMIT_S, TINY, line_with, started, wait_until
+from tests.support.machines.ports import reserve_ports
+from tests.support.nodes.harness import LIMIT_S, TINY, line_with, started, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.system.harness import TINY, hierfl, kill_all, line_with, metrics, started, summary
+from tests.support.nodes.harness import TINY, hierfl, kill_all, line_with, metrics, started, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 

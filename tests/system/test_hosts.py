@@ -8,8 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.device_tables import LABELS, arguments, sets, write
-from tests.system.harness import DIGITS, ENVIRONMENT, LIMIT_S, hierfl, metrics, nodes, summary
+from tests.support.nodes.harness import (
+    DIGITS,
+    ENVIRONMENT,
+    LIMIT_S,
+    hierfl,
+    metrics,
+    nodes,
+    summary,
+)
+from tests.support.samples.device_tables import LABELS, arguments, sets, write
 
 pytestmark = pytest.mark.system
 
@@ -29,7 +37,7 @@ def test_a_killed_host_comes_back_with_all_its_devices(tmp_path: Path) -> None:
     done = hierfl("run", *arguments([*SETS, "runtime=memory"]), "--out", str(memory))
     assert done.returncode == 0, done.stderr
 
-    script = Path(__file__).with_name("sabotaged_run.py")
+    script = Path(__file__).parents[1] / "support/nodes/sabotaged_run.py"
     moment = ["laptop", "hierfl.clients.device:TrainingDevice._compute_ballot@23:after", "laptop"]
     chosen = [*SETS, HOSTS, f"security.certs={certs}", "restart=always"]
     done = subprocess.run(

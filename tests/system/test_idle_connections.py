@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.ports import reserve_ports
-from tests.system.harness import (
+from tests.support.machines.ports import reserve_ports
+from tests.support.nodes.harness import (
     ENVIRONMENT,
     LIMIT_S,
     TINY,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import hierfl, metrics, summary
+from tests.support.nodes.harness import hierfl, metrics, summary
 
 pytestmark = pytest.mark.system
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.deploy.ssh.package import build_running_wheel
-from tests.system.first_use import first_commands, first_environment
+from tests.support.nodes.first_use import first_commands, first_environment
 
 DRIVER = """
 import shlex, sys

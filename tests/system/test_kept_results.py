@@ -14,10 +14,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.ports import reserve_address
 from tests.released.history import unpack_release
-from tests.system.edited_project import MISMATCH, read_files, write_network, write_table
-from tests.system.harness import (
+from tests.support.machines.ports import reserve_address
+from tests.support.nodes.harness import (
     ENVIRONMENT,
     LIMIT_S,
     hierfl,
@@ -27,6 +26,7 @@ from tests.system.harness import (
     summary,
     wait_until,
 )
+from tests.support.samples.edited_project import MISMATCH, read_files, write_network, write_table
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=None), pytest.mark.timeout(400)]
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
-from tests.system.harness import TINY_DATA, metrics
-from tests.system.killed_run import killed_run
+from tests.support.nodes.harness import TINY_DATA, metrics
+from tests.support.nodes.killed_run import killed_run
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 

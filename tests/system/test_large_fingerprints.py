@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.system.harness import hierfl, summary
+from tests.support.nodes.harness import hierfl, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.medium]
 

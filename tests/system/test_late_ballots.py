@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import LIMIT_S, TINY, hierfl, line_with, nodes, started, summary
-from tests.system.slow_device import SLEEPING_TASK, TOPOLOGY
+from tests.support.nodes.harness import LIMIT_S, TINY, hierfl, line_with, nodes, started, summary
+from tests.support.samples.slow_device import SLEEPING_TASK, TOPOLOGY
 
 pytestmark = [pytest.mark.system, pytest.mark.medium]
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from tests.system.harness import hierfl
+from tests.support.nodes.harness import hierfl
 
 pytestmark = [pytest.mark.system, pytest.mark.medium]
 

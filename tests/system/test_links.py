@@ -9,8 +9,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.system.harness import LIMIT_S, command, hierfl, summary, wait_until
-from tests.system.links import HUB, HUB_HOST, LINKS, SERVER_PORT, LinkKind, LinkNetwork, needs_links
+from tests.support.machines.links import (
+    HUB,
+    HUB_HOST,
+    LINKS,
+    SERVER_PORT,
+    LinkKind,
+    LinkNetwork,
+    needs_links,
+)
+from tests.support.nodes.harness import LIMIT_S, command, hierfl, summary, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900), needs_links]
 

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests.system.harness import ENVIRONMENT, LIMIT_S
-from tests.system.links import needs_links
+from tests.support.machines.links import needs_links
+from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S
 
 SCRIPT = """
 import os, subprocess, threading, time

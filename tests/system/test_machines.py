@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.system.edited_project import write_network
-from tests.system.lab_federation import Federation, by_host
-from tests.system.lab_package import build_wheel, pin_installed_torch
-from tests.system.machines import PYTHON, Lab, Machine, why_not
-from tests.system.slow_device import ALWAYS_SLEEPING_TASK, TOPOLOGY
+from tests.support.machines.lab_federation import Federation, by_host
+from tests.support.machines.lab_package import build_wheel, pin_installed_torch
+from tests.support.machines.machines import PYTHON, Lab, Machine, why_not
+from tests.support.samples.edited_project import write_network
+from tests.support.samples.slow_device import ALWAYS_SLEEPING_TASK, TOPOLOGY
 
 pytestmark = [
     pytest.mark.system,

@@ -14,7 +14,8 @@ import pytest
 import yaml
 
 from hierfl.process.ports import PortReservations
-from tests.system.harness import (
+from tests.support.flower.superlink import EXAMPLE
+from tests.support.nodes.harness import (
     DIGITS,
     ENVIRONMENT,
     LIKE_MACOS,
@@ -25,7 +26,6 @@ from tests.system.harness import (
     started,
     summary,
 )
-from tests.system.superlink import EXAMPLE
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 
@@ -106,7 +106,7 @@ def test_experiments_run_on_macos(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_script_without_a_guard(tmp_path: Path) -> None:
     """Python's own way to start processes there would run the script again in each."""
-    sets = "'data.dataset=tests.system.tiny:load', 'model=mlp', 'algorithm.rounds=1'"
+    sets = "'data.dataset=tests.support.samples.tiny:load', 'model=mlp', 'algorithm.rounds=1'"
     script = tmp_path / "script.py"
     script.write_text(
         f"import hierfl\nfrom hierfl import load_config\nprint('begin')\n"

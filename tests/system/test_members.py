@@ -17,7 +17,7 @@ from hierfl.config import load_config
 from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.planning.plan import resolve_config
 from hierfl.process.ports import PortReservations
-from tests.system.harness import (
+from tests.support.nodes.harness import (
     ENVIRONMENT,
     LIMIT_S,
     TINY,
@@ -34,7 +34,7 @@ from tests.system.harness import (
 
 pytestmark = pytest.mark.system
 
-APPS = Path(__file__).parent / "apps"
+APPS = Path(__file__).parents[1] / "support/apps/stock"
 
 # A device is stopped while a newcomer starts. It must keep its connection for that long: a run in
 # which a device was away and voted again cannot be replayed with certainty.

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import (
+from tests.support.nodes.harness import (
     LIMIT_S,
     TINY,
     hierfl,
@@ -59,7 +59,10 @@ def test_a_run_goes_on_without_a_device_and_an_edge(tmp_path, victim):
 def test_a_flower_app_goes_on_without_a_device_and_an_edge(tmp_path):
     run_config = {"num-server-rounds": 100, "results": str(tmp_path / "results.json")}
     topology = {
-        "app": {"path": str(Path(__file__).parent / "apps" / "numpy"), "run_config": run_config},
+        "app": {
+            "path": str(Path(__file__).parents[1] / "support/apps/stock" / "numpy"),
+            "run_config": run_config,
+        },
         "quorum": {"heartbeat": 2},
         "cloud": {"min_edges": 2},
         "edges": [

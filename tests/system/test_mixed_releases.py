@@ -15,9 +15,9 @@ from typing import IO
 import pytest
 
 from hierfl.runs.node_table import read_node_table
-from tests.ports import reserve_ports
 from tests.released.history import COMMITS, Release, unpack_release
-from tests.system.harness import ENVIRONMENT, hierfl, summary
+from tests.support.machines.ports import reserve_ports
+from tests.support.nodes.harness import ENVIRONMENT, hierfl, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.flower_apps import PROBE, write_app
-from tests.system.harness import ENVIRONMENT, LIMIT_S, summary
+from tests.support.apps.flower_apps import PROBE, write_app
+from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, summary
 
 pytestmark = pytest.mark.system
 

@@ -15,8 +15,8 @@ import yaml
 from benchmarks.common.capture import capture_packets, count_port_bytes
 from hierfl import run
 from hierfl.preflight.describe import print_config_summary
-from tests.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
-from tests.system.harness import hierfl, summary
+from tests.support.nodes.harness import hierfl, summary
+from tests.support.suite.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
 
 
 def can_capture() -> bool:

@@ -13,9 +13,16 @@ import pytest
 import yaml
 
 from hierfl.runs.node_table import NodeRow, read_node_table
-from tests.system.flower_apps import write_app
-from tests.system.harness import LIMIT_S, TINY_DATA, command, metrics, wait_until
-from tests.system.links import HUB, HUB_HOST, SERVER_PORT, LinkKind, LinkNetwork, needs_links
+from tests.support.apps.flower_apps import write_app
+from tests.support.machines.links import (
+    HUB,
+    HUB_HOST,
+    SERVER_PORT,
+    LinkKind,
+    LinkNetwork,
+    needs_links,
+)
+from tests.support.nodes.harness import LIMIT_S, TINY_DATA, command, metrics, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(600), needs_links]
 

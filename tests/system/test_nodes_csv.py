@@ -9,8 +9,16 @@ import pytest
 
 from hierfl import load_run
 from hierfl.runs.node_table import NodeTable, read_node_table
-from tests.system.flower_apps import write_app
-from tests.system.harness import LIMIT_S, TINY, hierfl, kill_all, started, summary, wait_until
+from tests.support.apps.flower_apps import write_app
+from tests.support.nodes.harness import (
+    LIMIT_S,
+    TINY,
+    hierfl,
+    kill_all,
+    started,
+    summary,
+    wait_until,
+)
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.system.harness import ENVIRONMENT
+from tests.support.nodes.harness import ENVIRONMENT
 
 pytestmark = pytest.mark.system
 

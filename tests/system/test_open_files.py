@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import ENVIRONMENT
+from tests.support.nodes.harness import ENVIRONMENT
 
 pytestmark = [
     pytest.mark.system,
@@ -23,7 +23,7 @@ GRPC_FILES = 2
 
 def check_open_files(folder: Path, way: str, times: int, margin: int = 0) -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "tests.system.repeated_use", way, str(times)],
+        [sys.executable, "-m", "tests.support.nodes.repeated_use", way, str(times)],
         capture_output=True,
         text=True,
         cwd=folder,

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import TINY_DATA
-from tests.system.killed_run import killed_run
+from tests.support.nodes.harness import TINY_DATA
+from tests.support.nodes.killed_run import killed_run
 
 pytestmark = pytest.mark.system
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from hierfl.datastats.facts import Facts
-from tests.system.device_tables import LABELS, ROWS, arguments, sets, write
-from tests.system.harness import ENVIRONMENT, LIMIT_S, hierfl, metrics, nodes, summary
+from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, hierfl, metrics, nodes, summary
+from tests.support.samples.device_tables import LABELS, ROWS, arguments, sets, write
 
 pytestmark = pytest.mark.system
 
@@ -81,7 +81,7 @@ def test_processes_enrol_and_end_in_the_bits_of_one_process(
 ) -> None:
     out = tmp_path / "run"
     if moment:
-        script = Path(__file__).with_name("sabotaged_run.py")
+        script = Path(__file__).parents[1] / "support/nodes/sabotaged_run.py"
         command = [sys.executable, str(script), str(out), *MOMENTS[moment], *sets(data)]
         done = subprocess.run(
             command,
@@ -142,7 +142,10 @@ def test_statistics_that_are_only_sums_lead_to_the_same_bits(moment: str, tmp_pa
     ]
     hashes = set()
     for runtime in ("memory", "process"):
-        out, script = tmp_path / runtime, Path(__file__).with_name("sabotaged_run.py")
+        out, script = (
+            tmp_path / runtime,
+            Path(__file__).parents[1] / "support/nodes/sabotaged_run.py",
+        )
         if moment and runtime == "process":
             command = [sys.executable, str(script), str(out), *MOMENTS[moment], *chosen]
             done = subprocess.run(
@@ -214,7 +217,7 @@ def test_a_kill_changes_no_metric(moment: str, data: Path, tmp_path: Path) -> No
     )
     assert done.returncode == 0, done.stderr
     out = tmp_path / "run"
-    script = Path(__file__).with_name("sabotaged_run.py")
+    script = Path(__file__).parents[1] / "support/nodes/sabotaged_run.py"
     command = [sys.executable, str(script), str(out), *MOMENTS[moment], *chosen]
     killed = subprocess.run(
         command,

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.manual.pages import commands
-from tests.system.lab_package import ROOT, build_wheel, pin_installed_torch
-from tests.system.machines import PORT, Lab, Machine, why_not
+from tests.support.machines.lab_package import ROOT, build_wheel, pin_installed_torch
+from tests.support.machines.machines import PORT, Lab, Machine, why_not
 
 pytestmark = [
     pytest.mark.system,

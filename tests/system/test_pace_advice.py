@@ -14,7 +14,7 @@ import pytest
 
 from hierfl import Classification
 from hierfl.runs.node_table import read_node_table
-from tests.system.harness import TINY, hierfl, metrics, summary
+from tests.support.nodes.harness import TINY, hierfl, metrics, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.medium]
 

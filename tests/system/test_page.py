@@ -18,8 +18,8 @@ from hierfl.cloud.views.page.endpoint import open_page_endpoint
 from hierfl.cloud.views.page.server import LivePageServer, serve_page, serve_page_between_runs
 from hierfl.cloud.views.state import RunState
 from hierfl.config import Config, load_config, make_config
-from tests.system.browser import Tab, chromium
-from tests.system.harness import (
+from tests.support.machines.browser import Tab, chromium
+from tests.support.nodes.harness import (
     LIMIT_S,
     TINY,
     address,

@@ -17,7 +17,7 @@ from hierfl.cloud.views.page.server import LivePageServer
 from hierfl.cloud.views.state import RunState
 from hierfl.config import make_config
 from hierfl.telemetry.progress import CostsMessage, DevicesAttached, DeviceStates, StepDone
-from tests.system.browser import CLIPPED_TEXTS, Tab, chromium
+from tests.support.machines.browser import CLIPPED_TEXTS, Tab, chromium
 from tests.unit.cloud.views.events import FORECAST, evaluated, finished, here, step
 
 pytestmark = pytest.mark.system

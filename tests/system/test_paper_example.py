@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import ENVIRONMENT
+from tests.support.nodes.harness import ENVIRONMENT
 
 STUDY = Path(__file__).parents[2] / "examples" / "paper" / "study.py"
 

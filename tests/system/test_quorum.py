@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.system.harness import LIMIT_S, TINY, line_with, nodes, started, wait_until
+from tests.support.nodes.harness import LIMIT_S, TINY, line_with, nodes, started, wait_until
 
 pytestmark = pytest.mark.system
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.system.machines import PORT, Lab, Machine, why_not
+from tests.support.machines.machines import PORT, Lab, Machine, why_not
 
 pytestmark = [
     pytest.mark.system,

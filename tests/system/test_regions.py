@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from hierfl.runs.status import read_status
-from tests.system.harness import TINY_DATA, summary
-from tests.system.killed_run import killed_run
+from tests.support.nodes.harness import TINY_DATA, summary
+from tests.support.nodes.killed_run import killed_run
 
 pytestmark = pytest.mark.system
 

@@ -9,9 +9,9 @@ import pytest
 from flwr.app import Context, Error, Message, RecordDict
 
 from hierfl.link.flower_compat import ensure_task_identity, set_message_id
-from tests.system import relayed_app
-from tests.system.flower_apps import OLDER, write_app
-from tests.system.harness import hierfl, summary
+from tests.support.apps import relayed_app
+from tests.support.apps.flower_apps import OLDER, write_app
+from tests.support.nodes.harness import hierfl, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=None)]
 

@@ -11,8 +11,8 @@ import pytest
 
 from hierfl import load_model
 from hierfl.process.ports import PortReservations
-from tests.system.garden import TOPOLOGY, write
-from tests.system.harness import LIMIT_S, hierfl, started, wait_until
+from tests.support.nodes.harness import LIMIT_S, hierfl, started, wait_until
+from tests.support.samples.garden import TOPOLOGY, write
 
 
 @pytest.mark.slow

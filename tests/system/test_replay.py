@@ -14,8 +14,7 @@ from hierfl.deploy.replay.main import replay_run
 from hierfl.errors import ConfigError
 from hierfl.runs.step_record import RoundRecord, read_step_record
 from hierfl.runs.strict_json import REQUIRED_LINKS
-from tests.system import device_tables as own
-from tests.system.harness import (
+from tests.support.nodes.harness import (
     TINY,
     hierfl,
     line_with,
@@ -25,6 +24,7 @@ from tests.system.harness import (
     summary,
     wait_until,
 )
+from tests.support.samples import device_tables as own
 
 pytestmark = pytest.mark.system
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.browser import CLIPPED_TEXTS, chromium
-from tests.timelines import FAST, make_rows, render
+from tests.support.machines.browser import CLIPPED_TEXTS, chromium
+from tests.support.samples.timelines import FAST, make_rows, render
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=None)]
 

@@ -16,7 +16,7 @@ import yaml
 from safetensors.numpy import load_file
 
 from hierfl.process.ports import PortReservations
-from tests.system.harness import (
+from tests.support.nodes.harness import (
     DIGITS,
     LIMIT_S,
     TINY,

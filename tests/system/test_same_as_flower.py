@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from tests.system.engine import LIMIT_S, engine, seen
-from tests.system.harness import hierfl
-from tests.system.stock_apps import APPS, assert_equal, with_an_edge_tier
-from tests.system.superlink import flower, tool
+from tests.support.apps.stock_apps import APPS, assert_equal, with_an_edge_tier
+from tests.support.flower.engine import LIMIT_S, engine, seen
+from tests.support.flower.superlink import flower, tool
+from tests.support.nodes.harness import hierfl
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1200)]
 

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from tests.system.example_scripts import EXAMPLE, ROOT, compute_plain_loss
-from tests.system.harness import hierfl, metrics
+from tests.support.flower.example_scripts import EXAMPLE, ROOT, compute_plain_loss
+from tests.support.nodes.harness import hierfl, metrics
 
 
 @pytest.mark.parametrize(("language", "file"), [("python", "app.py"), ("toml", "pyproject.toml")])

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from tests.system.harness import ENVIRONMENT, LIMIT_S
-from tests.system.links import needs_links
+from tests.support.machines.links import needs_links
+from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S
 
 OUTAGE_S = 45  # longer than a heartbeat and the server's timeout for unacknowledged bytes
 
@@ -15,8 +15,8 @@ import os, signal, subprocess, threading, time
 import flwr, numpy as np
 import hierfl.flower as fl
 from hierfl.process.ports import wait_until_listening
-from tests.system.harness import command
-from tests.system.daemon_threads import call_in_thread
+from tests.support.nodes.harness import command
+from tests.support.waiting.daemon_threads import call_in_thread
 
 def set_link(state):
     subprocess.run(["ip", "link", "set", "lo", state], check=True)

@@ -11,7 +11,7 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.process.ports import PortReservations
-from tests.system.harness import DIGITS, LIMIT_S, hierfl, nodes, started, summary
+from tests.support.nodes.harness import DIGITS, LIMIT_S, hierfl, nodes, started, summary
 
 pytestmark = pytest.mark.system
 

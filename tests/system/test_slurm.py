@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.edited_project import MISMATCH, write_network
-from tests.system.harness import ENVIRONMENT, TINY, command, hierfl, summary, wait_until
-from tests.system.superlink import EXAMPLE
+from tests.support.flower.superlink import EXAMPLE
+from tests.support.nodes.harness import ENVIRONMENT, TINY, command, hierfl, summary, wait_until
+from tests.support.samples.edited_project import MISMATCH, write_network
 
 LIMIT_S = 600
 

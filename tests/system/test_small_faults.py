@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.ports import reserve_ports
-from tests.system.harness import (
+from tests.support.machines.ports import reserve_ports
+from tests.support.nodes.harness import (
     ENVIRONMENT,
     LIMIT_S,
     TINY,
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.system
 TREE = """
 name: small
 model: mlp
-data: {{dataset: "tests.system.tiny:load"}}
+data: {{dataset: "tests.support.samples.tiny:load"}}
 algorithm: {{edge_steps: 4, rounds: {rounds}}}
 quorum: {{round_timeout: 60}}
 cloud: {{address: "127.0.0.1:{cloud}"}}

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.ports import PortReservations
-from tests.system.harness import ENVIRONMENT, command, started, summary
+from tests.support.nodes.harness import ENVIRONMENT, command, started, summary
 
 pytestmark = [
     pytest.mark.system,

@@ -17,7 +17,7 @@ from benchmarks.faults.soak_faults import KINDS, schedule
 from benchmarks.faults.soak_report import Findings, broken, table
 from hierfl.config import load_config
 from hierfl.link.traffic import FaultCounts
-from tests.system.harness import ENVIRONMENT
+from tests.support.nodes.harness import ENVIRONMENT
 
 TOPOLOGY = """
 model: mlp

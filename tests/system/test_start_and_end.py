@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from hierfl.membership.parent import MAX_RESTARTS
-from tests.system.failover_site import WAIT_S, open_site
+from tests.support.nodes.failover_site import WAIT_S, open_site
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(4 * WAIT_S)]
 

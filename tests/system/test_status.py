@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
-from tests.ports import reserve_ports
-from tests.system.harness import LIMIT_S, hierfl, line_with, started, wait_until
+from tests.support.machines.ports import reserve_ports
+from tests.support.nodes.harness import LIMIT_S, hierfl, line_with, started, wait_until
 
 pytestmark = pytest.mark.system
 
 TREE = """
 name: small
 model: mlp
-data: {{dataset: "tests.system.tiny:load"}}
+data: {{dataset: "tests.support.samples.tiny:load"}}
 algorithm: {{edge_steps: 4, rounds: 100000}}
 quorum: {{devices: 0.5, step_timeout: 0.3, max_missed: 2, heartbeat: 2}}
 notify: "cat >> {told}"

@@ -10,8 +10,8 @@ import time
 import pytest
 
 from tests.released.history import unpack_release
-from tests.system.harness import LIMIT_S, wait_until
-from tests.system.links import HUB, HUB_HOST, LinkKind, LinkNetwork, needs_links
+from tests.support.machines.links import HUB, HUB_HOST, LinkKind, LinkNetwork, needs_links
+from tests.support.nodes.harness import LIMIT_S, wait_until
 
 pytestmark = [
     pytest.mark.system,

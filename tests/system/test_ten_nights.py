@@ -14,7 +14,15 @@ import pytest
 from hierfl import load_model
 from hierfl.process.ports import PortReservations
 from hierfl.runs.repeated import find_last_model, list_runs
-from tests.system.harness import ENVIRONMENT, LIMIT_S, ROOT, command, hierfl, summary, wait_until
+from tests.support.nodes.harness import (
+    ENVIRONMENT,
+    LIMIT_S,
+    ROOT,
+    command,
+    hierfl,
+    summary,
+    wait_until,
+)
 
 EXAMPLE = ROOT / "examples" / "sensors"
 DATA = runpy.run_path(str(EXAMPLE / "make_data.py"))

@@ -19,7 +19,7 @@ from hierfl.deploy.testbed.registry import REGISTRY_FOLDER
 from hierfl.deploy.testbed.topology import NetnsLayout
 from hierfl.errors import ConfigError
 from hierfl.process.fork_server import NETNS_DIR
-from tests.system.harness import (
+from tests.support.nodes.harness import (
     DIGITS,
     ENVIRONMENT,
     LIMIT_S,

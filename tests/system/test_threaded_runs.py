@@ -7,7 +7,15 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.core_shares import PROCESSES_VARIABLE, count_own_cores
-from tests.system.harness import ROOT, TINY_DATA, hierfl, kill_all, started, summary, wait_until
+from tests.support.nodes.harness import (
+    ROOT,
+    TINY_DATA,
+    hierfl,
+    kill_all,
+    started,
+    summary,
+    wait_until,
+)
 
 pytestmark = [
     pytest.mark.system,
@@ -18,7 +26,7 @@ pytestmark = [
 THREADED = [
     *(f"--set={key}" for key in TINY_DATA),
     "--set=algorithm.edge_steps=4",
-    "--set=model=tests.system.threaded_model:build",
+    "--set=model=tests.support.samples.threaded_model:build",
     "--set=edges=[{name: east, devices: [a, b, c]}]",
 ]
 

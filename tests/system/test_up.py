@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.ports import PortReservations
-from tests.system.harness import hierfl, line_with, started
+from tests.support.nodes.harness import hierfl, line_with, started
 
 
 @pytest.mark.slow

@@ -6,7 +6,12 @@ import pytest
 from packaging.requirements import Requirement
 
 from hierfl.cli.main import TORCH_PACKAGES
-from tests.system.example_scripts import ROOT, check_compose_commands, finish, start_without_torch
+from tests.support.flower.example_scripts import (
+    ROOT,
+    check_compose_commands,
+    finish,
+    start_without_torch,
+)
 
 
 def test_the_requirements_are_the_dependencies_except_pytorch():

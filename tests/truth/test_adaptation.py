@@ -10,7 +10,11 @@ from sklearn import metrics
 from sklearn.linear_model import LinearRegression, LogisticRegression
 
 import hierfl
-from tests.expected_warnings import NO_BETTER_THAN_BASELINE, UNCOVERED_CLASS, allow_warnings
+from tests.support.suite.expected_warnings import (
+    NO_BETTER_THAN_BASELINE,
+    UNCOVERED_CLASS,
+    allow_warnings,
+)
 from tests.truth.answers import run_command
 from tests.truth.sites import draw_rows, make_site_topology, read_description, write_rows
 

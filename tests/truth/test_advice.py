@@ -17,7 +17,7 @@ from hierfl.learning.inference.usage import choose_python_usage
 from hierfl.planning.plan import resolve_config
 from hierfl.preflight.describe import print_config_summary
 from hierfl.preflight.run_config import describe_unused_run_config
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     CONSTANT_COLUMN,
     LACKING_CLASSES,
     NO_BETTER_THAN_BASELINE,

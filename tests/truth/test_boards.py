@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 import hierfl
-from tests.boards import BEST_COMMAND, hierfl_micro
+from tests.support.boards.boards import BEST_COMMAND, hierfl_micro
 from tests.truth import properties
 from tests.truth.answers import predict_with_command
 from tests.truth.features import make_plain_case, parse_choices

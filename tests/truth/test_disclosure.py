@@ -10,7 +10,7 @@ import pytest
 
 from hierfl.errors import DataError, HierflError
 from hierfl.link.responder import withhold_error_text
-from tests.system.harness import hierfl
+from tests.support.nodes.harness import hierfl
 
 MARKER = "QZMARK"
 VALUE = 7.654321

@@ -11,7 +11,11 @@ import hierfl
 from hierfl.learning.training.evaluation import enter_evaluation
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.setup import make_trainer
-from tests.expected_warnings import OTHER_SAVED_METRICS, allow_warnings, expect_warnings
+from tests.support.suite.expected_warnings import (
+    OTHER_SAVED_METRICS,
+    allow_warnings,
+    expect_warnings,
+)
 from tests.truth.first_pass import load, train
 from tests.truth.own_state import list_warnings
 

@@ -12,7 +12,7 @@ import yaml
 
 import hierfl
 from hierfl.learning.inference.predict_files import score_paths
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     CONSTANT_COLUMN,
     DIFFERENT_UNITS,
     NO_BETTER_THAN_BASELINE,

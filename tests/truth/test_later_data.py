@@ -11,7 +11,7 @@ import pytest
 from sklearn import metrics
 
 import hierfl
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     DIFFERENT_UNITS,
     NO_BETTER_THAN_BASELINE,
     NO_TIME_COLUMN,

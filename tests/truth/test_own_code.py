@@ -12,7 +12,7 @@ import hierfl
 from hierfl.errors import HierflError
 from hierfl.learning.inference.export import export_model
 from hierfl.preflight.describe import print_config_summary
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     NO_BETTER_THAN_BASELINE,
     UNCHANGED_PARAMETERS,
     UNCOVERED_CLASS,

@@ -18,7 +18,7 @@ from hierfl.errors import HierflError
 from hierfl.learning.data.loader_results import convert_loader_results
 from hierfl.learning.inference.evaluate_files import evaluate_saved_model
 from hierfl.telemetry import slow_evaluation
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     LACKING_CLASSES,
     NOTHING_HELD_OUT,
     SAME_DATA,

@@ -9,7 +9,7 @@ from sklearn.metrics import f1_score, recall_score, roc_auc_score
 import hierfl
 from hierfl.errors import HierflError
 from hierfl.learning.inference.evaluate_files import evaluate_saved_model
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     NO_BETTER_THAN_BASELINE,
     UNUSED_LOADER_SETTING,
     allow_warnings,

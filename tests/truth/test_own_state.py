@@ -15,7 +15,7 @@ from hierfl.learning.training.node_data import load_node_data, require_facts
 from hierfl.learning.training.setup import make_trainer
 from hierfl.protocol.model_warnings import PRIVATE_MODEL_WARNING
 from hierfl.rounds import follower
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     NO_BETTER_THAN_BASELINE,
     OTHER_SAVED_METRICS,
     UNUSED_LOADER_SETTING,

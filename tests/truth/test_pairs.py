@@ -16,7 +16,7 @@ from hierfl.learning.training import private_trainer, sample_gradients
 from hierfl.learning.training.node_data import load_all_node_data
 from hierfl.learning.training.setup import make_trainer
 from hierfl.planning.plan import resolve_config
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     ABSENT_NODES,
     NO_BETTER_THAN_BASELINE,
     NO_TIME_COLUMN,

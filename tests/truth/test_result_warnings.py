@@ -14,9 +14,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import hierfl
 from hierfl.report.page import render_report
-from tests.expected_warnings import CONSTANT_COLUMN, UNCOVERED_CLASS, allow_warnings
-from tests.system import harness
-from tests.system.regression_app import write_regression_app
+from tests.support.apps.regression_app import write_regression_app
+from tests.support.nodes import harness
+from tests.support.suite.expected_warnings import CONSTANT_COLUMN, UNCOVERED_CLASS, allow_warnings
 from tests.truth import advised_code as own
 
 pytestmark = pytest.mark.timeout(400)

@@ -14,7 +14,11 @@ import pytest
 import torch
 from torch import nn
 
-from tests.expected_warnings import NO_TIME_COLUMN, WORSE_THAN_LAST_MODEL, allow_warnings
+from tests.support.suite.expected_warnings import (
+    NO_TIME_COLUMN,
+    WORSE_THAN_LAST_MODEL,
+    allow_warnings,
+)
 from tests.truth.answers import get_model_for, predict_with_command
 from tests.truth.features import make_plain_case, parse_choices
 from tests.truth.federation import Launchers, train

@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import Bulyan, FedAdam, FedAvg, FedAvgM, FedMedian,
 
 import hierfl
 from hierfl.errors import ConfigError
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     LACKING_CLASSES,
     NO_BETTER_THAN_BASELINE,
     allow_warnings,

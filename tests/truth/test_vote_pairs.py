@@ -9,8 +9,8 @@ from safetensors.numpy import load_file
 from sklearn.linear_model import LinearRegression
 from sklearn.metrics import root_mean_squared_error
 
-from tests.system.harness import hierfl, summary
-from tests.system.regression_app import write_regression_app
+from tests.support.apps.regression_app import write_regression_app
+from tests.support.nodes.harness import hierfl, summary
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=None), pytest.mark.timeout(400)]
 

@@ -24,9 +24,9 @@ from hierfl.config.read import make_config
 from hierfl.link.traffic import FaultCounts
 from hierfl.planning.plan import resolve_config
 from hierfl.runs.node_table import NodeRow
-from tests.commands import leaves
 from tests.manual import pages
 from tests.manual.pages import BENCHMARK_PAGES, PAGES, ROOT, blocks, without_blocks
+from tests.support.nodes.commands import leaves
 
 DOCUMENTS = [
     *sorted(ROOT.glob("*.md")),

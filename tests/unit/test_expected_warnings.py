@@ -9,7 +9,7 @@ import pytest
 from hierfl import ResultWarning
 from hierfl.api.run import warn_of_results
 from hierfl.deprecation import warn_of_former_name
-from tests.expected_warnings import allow_warnings, expect_warnings
+from tests.support.suite.expected_warnings import allow_warnings, expect_warnings
 
 
 def warn_of_run(*lines: str) -> None:

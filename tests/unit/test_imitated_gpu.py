@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.nn.utils.rnn import pack_padded_sequence
 
-from tests.imitated_gpu import GPU, SECOND_GPU, imitate_gpus
+from tests.support.machines.imitated_gpu import GPU, SECOND_GPU, imitate_gpus
 
 REFUSED = {
     "sum": lambda there: there + torch.ones(2),

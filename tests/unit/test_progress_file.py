@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import ENVIRONMENT
+from tests.support.nodes.harness import ENVIRONMENT
 
 TESTS = """
 import os, pathlib, pytest
@@ -27,7 +27,14 @@ def test_one(name):
 @pytest.mark.medium
 def test_only_what_has_not_passed_is_run_again(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(TESTS)
-    command = [sys.executable, "-m", "pytest", "-p", "tests.progress", "--progress=passed"]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-p",
+        "tests.support.suite.progress",
+        "--progress=passed",
+    ]
     assert subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT).returncode == 9
     (tmp_path / "mended").touch()
     assert subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT).returncode == 0
@@ -50,6 +57,14 @@ def test_a_program_works(name):
 def test_only_the_programs_of_releases_are_spread(file: str, workers: int, tmp_path: Path) -> None:
     (tmp_path / "tests/released").mkdir(parents=True)
     (tmp_path / "tests/released" / file).write_text(PROGRAMS)
-    command = [sys.executable, "-m", "pytest", "-p", "tests.progress", "-n2", "--dist=loadfile"]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-p",
+        "tests.support.suite.progress",
+        "-n2",
+        "--dist=loadfile",
+    ]
     subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT, check=True)
     assert len({*(tmp_path / "workers").read_text().split()}) == workers

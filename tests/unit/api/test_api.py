@@ -20,7 +20,7 @@ from hierfl.cloud.views.base import EdgeProgress, RoundEvaluated, RunFinished, T
 from hierfl.errors import ConfigError, format_error
 from hierfl.learning.inference.saved_model import load_model
 from hierfl.runs.results import Metrics
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     LACKING_CLASSES,
     NO_BETTER_THAN_BASELINE,
     allow_warnings,

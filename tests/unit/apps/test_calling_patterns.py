@@ -24,7 +24,11 @@ from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link.exchange import is_missing_reply
 from hierfl.link.link_grid import LinkGrid
 from tests.link.trees import LIMIT_S, Leaf
-from tests.polling_flower.polling_start import PollingGrid, make_polling_start, push_and_poll
+from tests.support.flower.polling_flower.polling_start import (
+    PollingGrid,
+    make_polling_start,
+    push_and_poll,
+)
 
 NAMES = ("a", "b", "c")
 SIZE = 4000

@@ -22,7 +22,7 @@ from hierfl.deploy.doctor.main import check_flower_app
 from hierfl.errors import ConfigError
 from hierfl.planning.plan import resolve_config
 
-APP = Path(__file__).parents[2] / "system" / "apps" / "numpy"
+APP = Path(__file__).parents[2] / "support/apps/stock/numpy"
 EDGES = [{"name": "east", "devices": 2}, {"name": "west", "devices": 1}]
 
 

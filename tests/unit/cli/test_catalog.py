@@ -17,8 +17,8 @@ from hierfl.cli.main import app
 from hierfl.config import load_config
 from hierfl.config.reference import render_reference_page
 from hierfl.config.yaml_dialect import TopologyLoader
-from tests.commands import leaves
 from tests.manual.pages import README, commands
+from tests.support.nodes.commands import leaves
 from tests.unit.conftest import Run
 
 ROOT = Path(__file__).parents[3]

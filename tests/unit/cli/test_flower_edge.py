@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.ports import reserve_address
+from tests.support.machines.ports import reserve_address
 
 
 @pytest.mark.parametrize(

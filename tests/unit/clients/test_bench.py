@@ -24,7 +24,7 @@ from hierfl.planning.plan import resolve_config
 from hierfl.process.resources import count_usable_cores
 
 TINY = [
-    "data.dataset=tests.system.tiny:load",
+    "data.dataset=tests.support.samples.tiny:load",
     "model=mlp",
     "algorithm.rounds=2",
     "algorithm.edge_steps=3",

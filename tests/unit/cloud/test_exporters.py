@@ -35,8 +35,8 @@ from hierfl.config import Config, load_config, make_config
 from hierfl.deploy.doctor import workload
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.planning.plan import resolve_config
-from tests.otlp_collector import collector, points
-from tests.system.harness import wait_until
+from tests.support.machines.otlp_collector import collector, points
+from tests.support.nodes.harness import wait_until
 from tests.unit.cloud.views.events import FORECAST, costing, evaluated, finished, here, step
 from tests.unit.conftest import Run
 

@@ -16,7 +16,7 @@ from hierfl.link import link_pb2 as pb
 from hierfl.planning.batch_sizes import ProcessWork, balance_batch_sizes
 from hierfl.runs.pace_advice import format_pace_advice
 from hierfl.runs.work_history import WorkHistory
-from tests.effort import cases
+from tests.support.suite.effort import cases
 
 ROUNDS, STEPS = 5, 10
 MIXED_S = [0.02, 0.05, 0.05, 0.16]

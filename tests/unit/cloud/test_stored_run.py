@@ -14,7 +14,7 @@ from hierfl.errors import CheckpointMismatchError
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.planning.plan import resolve_config
 from hierfl.rounds.state import ParentState, RoundResult
-from tests.system.edited_project import read_files, write_table
+from tests.support.samples.edited_project import read_files, write_table
 
 
 def start_cloud(folder):

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from hierfl.config.read import load_config, make_config, read_config
 from hierfl.errors import MAX_ERROR_LINES, ConfigError, format_error
-from tests.effort import cases
+from tests.support.suite.effort import cases
 
 FOREIGN = re.compile(
     r"pydantic|errors\.pydantic|yaml\.org|Traceback|validation error|Input should"

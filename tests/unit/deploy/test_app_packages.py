@@ -18,8 +18,8 @@ from hierfl.deploy.ssh.package import prepare_install_package
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.shipping.project_files import list_project_files
-from tests.local_host import CONFIG
-from tests.system import flower_apps
+from tests.support.apps import flower_apps
+from tests.support.machines.local_host import CONFIG
 
 TESTED = 'files==2\nnet==2; platform_machine != "aarch64"\nnet==1; platform_machine == "aarch64"\n'
 

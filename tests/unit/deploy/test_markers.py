@@ -29,7 +29,7 @@ from hierfl.deploy.ssh.fleet import HostFleet
 from hierfl.edge.joining import make_free_names
 from hierfl.shipping.exported_files import list_node_patterns
 from hierfl.shipping.project_files import list_project_files
-from tests.marked_projects import (
+from tests.support.samples.marked_projects import (
     LAYOUTS,
     MODULE_LAYOUTS,
     NODES_BY_HOST,

@@ -6,7 +6,7 @@ import pytest
 
 TREE = """
 model: mlp
-data: {dataset: "tests.system.tiny:load"}
+data: {dataset: "tests.support.samples.tiny:load"}
 algorithm: {edge_steps: 3, rounds: 2}
 edges: [{name: east, devices: 2}, {name: west, devices: 1}]
 """

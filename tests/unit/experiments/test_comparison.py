@@ -469,7 +469,7 @@ def test_the_curves_have_the_rounds_that_no_run_left_out(tmp_path: Path) -> None
         ("--algorithms", "hier-fedavg{local_stops=1}", "did you mean local_steps?"),
         ("--algorithms", "hier-sgd{batchsize=1}", "Did you mean batch_size?"),
         ("--seeds", "1,one", "seed: "),
-        ("--set", "data.dataset=tests.system.tiny:gone", "has no attribute 'gone'"),
+        ("--set", "data.dataset=tests.support.samples.tiny:gone", "has no attribute 'gone'"),
     ],
 )
 def test_errors_are_reported_before_anything_runs(
@@ -492,7 +492,7 @@ def test_edges_have_classes_of_their_own_as_long_as_there_are_enough(tmp_path: P
 
 
 def test_the_split_of_a_topology_without_one_is_the_default() -> None:
-    config = load_config(None, ["data.dataset=tests.system.tiny:load"])
+    config = load_config(None, ["data.dataset=tests.support.samples.tiny:load"])
     for splits in (["topology"], ["iid", "topology"]):
         assert resolve_partitions(config, splits)["topology"] == {"kind": "iid"}
 

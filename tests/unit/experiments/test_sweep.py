@@ -16,7 +16,7 @@ from hierfl.config import load_config
 from hierfl.experiments.table import ExperimentTable, build_sweep_table
 from hierfl.experiments.trials import ExperimentTrial, TrialRegistry, make_trial
 from hierfl.runs.folder import claim_run_folder
-from tests.system.harness import started
+from tests.support.nodes.harness import started
 from tests.unit.conftest import Run
 
 ALLOW_FORMER_SET = pytest.mark.filterwarnings("ignore:hierfl sweep --set KEY=A,B is now --grid")

@@ -33,7 +33,7 @@ def test_halving_ends_with_one_setting_after_all_rounds(settings: int, rounds: i
 
 
 SPOILT = """
-from tests.system import tiny
+from tests.support.samples import tiny
 
 def load():
     train, (inputs, labels) = tiny.load()
@@ -43,7 +43,7 @@ def load():
 
 
 FAR = """
-from tests.system import tiny
+from tests.support.samples import tiny
 
 def load():
     return tuple((inputs, labels[:, None].float()) for inputs, labels in tiny.load())

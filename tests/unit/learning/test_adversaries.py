@@ -11,7 +11,7 @@ from hierfl.errors import ConfigError
 from hierfl.learning.training.node_data import load_node_data, require_facts
 from hierfl.learning.training.setup import make_trainer
 
-SETS = ["model=mlp", "data.dataset=tests.system.tiny:load"]
+SETS = ["model=mlp", "data.dataset=tests.support.samples.tiny:load"]
 
 
 def gradient(*faults: str) -> np.ndarray:

@@ -24,7 +24,7 @@ from hierfl.learning.training.evaluation import compute_metrics_from_devices
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.protocol.evaluation_sums import EvaluationSums, merge_evaluations
 from hierfl.report.page import render_report
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     NO_BETTER_THAN_BASELINE,
     NO_TIME_COLUMN,
     SAME_DATA,

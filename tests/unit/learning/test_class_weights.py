@@ -19,7 +19,7 @@ from hierfl.config.stored_reading import inherit_reader_settings
 from hierfl.datastats.facts import Facts
 from hierfl.learning.training.dry_run import perform_dry_run
 from hierfl.learning.training.tasks import make_task
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     LACKING_CLASSES,
     NO_BETTER_THAN_BASELINE,
     NOTHING_HELD_OUT,

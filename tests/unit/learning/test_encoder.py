@@ -27,7 +27,12 @@ from hierfl.learning.inference.predict_files import score_paths
 from hierfl.learning.models.encoder import load_encoder
 from hierfl.learning.training.node_data import load_all_node_data, load_node_data, require_facts
 from hierfl.learning.training.setup import build_environment_fingerprint
-from tests.expected_warnings import NOTHING_HELD_OUT, SAME_DATA, allow_warnings, expect_warnings
+from tests.support.suite.expected_warnings import (
+    NOTHING_HELD_OUT,
+    SAME_DATA,
+    allow_warnings,
+    expect_warnings,
+)
 from tests.unit.conftest import Run
 from tests.unit.learning.toy_encoders import (
     CLASSES,

@@ -7,7 +7,7 @@ import pytest
 
 import hierfl
 from hierfl.cli import main
-from tests.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
+from tests.support.suite.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
 
 NETWORK = """
 import torch

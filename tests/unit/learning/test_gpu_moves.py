@@ -19,7 +19,7 @@ from hierfl.learning.data.samples import TensorSamples
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.compute_device import move_batch
 from hierfl.learning.training.task_device import keep_task_on_host, move_model_and_task
-from tests.imitated_gpu import GPU, HOST, imitate_gpus
+from tests.support.machines.imitated_gpu import GPU, HOST, imitate_gpus
 
 Pair = namedtuple("Pair", ["x", "name"])
 

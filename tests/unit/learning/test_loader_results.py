@@ -19,8 +19,12 @@ from hierfl.learning.data.loader_results import convert_loader_results
 from hierfl.learning.data.samples import as_samples
 from hierfl.learning.data.types import Data
 from hierfl.learning.training.node_data import load_node_data
-from tests.expected_warnings import NO_BETTER_THAN_BASELINE, UNUSED_LOADER_SETTING, allow_warnings
-from tests.system.harness import hierfl as run_command
+from tests.support.nodes.harness import hierfl as run_command
+from tests.support.suite.expected_warnings import (
+    NO_BETTER_THAN_BASELINE,
+    UNUSED_LOADER_SETTING,
+    allow_warnings,
+)
 
 X = torch.rand(40, 3, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(40) % 4

@@ -26,7 +26,7 @@ from hierfl.learning.training.setup import make_trainer
 from hierfl.tables import csv_file
 from hierfl.tables.columns import TableColumns
 from hierfl.tables.growing_csv import GrowingCsvReader
-from tests.expected_warnings import NOTHING_HELD_OUT, allow_warnings
+from tests.support.suite.expected_warnings import NOTHING_HELD_OUT, allow_warnings
 from tests.unit.learning.probe_predictors import First
 from tests.unit.learning.window_contents import follow, windows
 

@@ -15,7 +15,7 @@ from hierfl.learning.inference.evaluate_files import evaluate_saved_model
 from hierfl.learning.inference.export import export_model
 from hierfl.learning.inference.onnx_model import OnnxPredictor
 from hierfl.learning.inference.predict_tables import CsvScorer
-from tests.expected_warnings import NOTHING_HELD_OUT, expect_warnings
+from tests.support.suite.expected_warnings import NOTHING_HELD_OUT, expect_warnings
 
 NUMBERS = ["age", "dose", "iron"]
 

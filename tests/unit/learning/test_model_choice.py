@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 
 import hierfl as api
 from hierfl.config import load_config
-from tests.expected_warnings import NO_BETTER_THAN_BASELINE, expect_warnings
+from tests.support.suite.expected_warnings import NO_BETTER_THAN_BASELINE, expect_warnings
 from tests.unit.conftest import Run
 
 TOPOLOGY = """

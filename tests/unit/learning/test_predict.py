@@ -29,7 +29,7 @@ from hierfl.learning.inference.predictor import TorchPredictor
 from hierfl.learning.inference.scores_file import open_scores_file
 from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
 from hierfl.learning.training.tasks import make_task
-from tests.expected_warnings import NOTHING_HELD_OUT, expect_warnings
+from tests.support.suite.expected_warnings import NOTHING_HELD_OUT, expect_warnings
 
 GARDEN = """
 runtime: memory

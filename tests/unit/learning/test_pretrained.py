@@ -19,7 +19,7 @@ from hierfl.errors import DataError, HierflError
 from hierfl.learning.models.encoder import load_encoder
 from hierfl.learning.models.network_files import fetch_network_folder
 from hierfl.learning.runtime.torch_settings import declare_torchvision_operators
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     LACKING_CLASSES,
     NO_BETTER_THAN_BASELINE,
     NOTHING_HELD_OUT,

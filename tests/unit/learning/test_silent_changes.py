@@ -16,7 +16,7 @@ from hierfl.config import make_config
 from hierfl.errors import DataError
 from hierfl.learning.models import embeddings
 from hierfl.learning.training.node_data import load_all_node_data, load_node_data
-from tests.expected_warnings import CONSTANT_COLUMN, NOTHING_HELD_OUT, allow_warnings
+from tests.support.suite.expected_warnings import CONSTANT_COLUMN, NOTHING_HELD_OUT, allow_warnings
 
 ROWS = 60
 THIRD = np.float32(1 / 3)

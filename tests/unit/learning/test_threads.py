@@ -41,8 +41,8 @@ from hierfl.runs.thread_record import keep_run_threads, read_thread_record
 from hierfl.scaffold.write import ProjectSettings, create_project
 
 SETS = [
-    "data.dataset=tests.system.tiny:load",
-    "model=tests.system.threaded_model:build",
+    "data.dataset=tests.support.samples.tiny:load",
+    "model=tests.support.samples.threaded_model:build",
     "algorithm.rounds=1",
     "algorithm.edge_steps=3",
     "edges=[{name: east, devices: [a, b]}, {name: west, devices: [c, d]}]",
@@ -152,7 +152,7 @@ def test_an_encoders_threads_do_not_reach_runs_without_the_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("hierfl.learning.models.embeddings.find_writable_cache", lambda: tmp_path)
-    encoder = "data.encoder=tests.system.threaded_model:load_encoder"
+    encoder = "data.encoder=tests.support.samples.threaded_model:load_encoder"
     vectors = [
         load_node_data(make_config(encoder, f"threads={threads}"), "a").train.get_batch(
             slice(0, 1)

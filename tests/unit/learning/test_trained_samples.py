@@ -7,7 +7,7 @@ import hierfl
 from hierfl.config import make_config
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.trained_samples import check_held_out_samples
-from tests.expected_warnings import (
+from tests.support.suite.expected_warnings import (
     NO_BETTER_THAN_BASELINE,
     SAME_DATA,
     allow_warnings,

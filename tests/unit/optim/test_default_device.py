@@ -5,7 +5,7 @@ import torch
 from torch import nn
 from torch.testing import assert_close
 
-from tests.vote_kinds import VOTE_KINDS, run_voted_round
+from tests.support.nodes.vote_kinds import VOTE_KINDS, run_voted_round
 
 STEPS = 4
 

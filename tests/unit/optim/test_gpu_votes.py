@@ -12,9 +12,9 @@ from torch.testing import assert_close
 from hierfl import optim
 from hierfl.flower.tallies import _TALLIES
 from hierfl.learning.runtime import joint_copies
-from tests.imitated_gpu import GPU, HOST, SECOND_GPU, imitate_gpus
-from tests.vote_kinds import VOTE_KINDS, run_voted_round
-from tests.voting_nodes import fill_weights
+from tests.support.machines.imitated_gpu import GPU, HOST, SECOND_GPU, imitate_gpus
+from tests.support.nodes.vote_kinds import VOTE_KINDS, run_voted_round
+from tests.support.nodes.voting_nodes import fill_weights
 
 STEPS = 3
 MAX_COPIES = 12

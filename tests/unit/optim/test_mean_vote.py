@@ -17,7 +17,7 @@ from torch.testing import assert_close
 from hierfl.optim import SignSGD, vote
 from hierfl.optim.mean_vote import vote_with_all_optimizers
 from hierfl.process.log_throttle import WARNED_IN_PROCESS
-from tests.voting_nodes import (
+from tests.support.nodes.voting_nodes import (
     compute_loss,
     fill_weights,
     flatten_weights,

@@ -15,7 +15,7 @@ from hierfl.flower.link.vote_warnings import VoteFinding
 from hierfl.link import frames
 from hierfl.optim.mean_vote import vote_with_all_optimizers
 from hierfl.optim.mean_vote_checks import MeanVoteChecker
-from tests.voting_nodes import fill_weights, make_net, open_model_cluster, run_steps
+from tests.support.nodes.voting_nodes import fill_weights, make_net, open_model_cluster, run_steps
 
 open_voters = partial(open_model_cluster, make_mod=MeanVoteChecker, examples={"a": 1, "b": 1})
 

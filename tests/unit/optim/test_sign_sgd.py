@@ -11,7 +11,7 @@ from torch.testing import assert_close
 
 from hierfl.optim import SignSGD
 from hierfl.optim.mean_vote import vote_with_all_optimizers
-from tests.voting_nodes import (
+from tests.support.nodes.voting_nodes import (
     compute_loss,
     flatten_weights,
     make_net,

@@ -13,7 +13,7 @@ from hierfl.learning.runtime.joint_copies import run_together
 from hierfl.numerics import signs
 from hierfl.numerics.zero_signs import make_cancelling_thresholds
 from hierfl.optim import tensor_bits
-from tests.voting_nodes import send_one_bit
+from tests.support.nodes.voting_nodes import send_one_bit
 
 
 def encode_residual(codec, residual, **options):

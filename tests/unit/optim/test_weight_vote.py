@@ -20,7 +20,7 @@ from hierfl.flower.link.vote_warnings import VoteFinding
 from hierfl.optim import vote
 from hierfl.optim.step_watcher import MAX_WATCHED_MODELS, report_all_steps
 from hierfl.optim.weight_vote import vote_on_weights
-from tests.voting_nodes import (
+from tests.support.nodes.voting_nodes import (
     LIMIT_S,
     ModelCluster,
     compute_loss,

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from hierfl.config import load_config
 from hierfl.preflight.file_listing import print_file_listing
-from tests.marked_projects import write_files
+from tests.support.samples.marked_projects import write_files
 
 TREE = """
 data: {root: "sites/{name}", dataset: "lab:load", partition: {kind: own}}

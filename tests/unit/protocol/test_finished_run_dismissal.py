@@ -12,7 +12,7 @@ from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.rounds import between_runs
 from tests.link.trees import LIMIT_S, Leaf, echo_app
-from tests.ports import reserve_address
+from tests.support.machines.ports import reserve_address
 
 
 @pytest.mark.parametrize(("parent", "child"), [("cloud", "east"), ("east", "east-0")])

@@ -59,9 +59,9 @@ from hierfl.protocol.messages import (
 )
 from hierfl.protocol.vectors import hash_model
 from hierfl.protocol.vectors import vector_to_bytes as model_bytes
-from tests.effort import cases
 from tests.federation.toy import LAYOUT, Toy, ToyTrainer, toy
 from tests.link.sample_frames import BYTES
+from tests.support.suite.effort import cases
 from tests.unit.mutation import KINDS, Mutator
 
 MIN_INPUTS = cases(100_000)

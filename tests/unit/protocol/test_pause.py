@@ -29,7 +29,7 @@ from hierfl.rounds.between_runs import hold_children_between_runs
 from hierfl.rounds.missed_model import fetch_parent_model
 from tests.link.raw import Wire
 from tests.link.trees import LIMIT_S, Leaf, echo_app
-from tests.ports import reserve_address
+from tests.support.machines.ports import reserve_address
 
 
 @pytest.fixture

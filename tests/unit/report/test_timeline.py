@@ -14,7 +14,7 @@ from hierfl.report.page import render_report
 from hierfl.report.round_times import group_rounds
 from hierfl.report.timeline import MAX_BARS, render_timeline
 from hierfl.runs.node_table import NodeRow, format_node_rows
-from tests.timelines import FAST, make_rows, make_run, render
+from tests.support.samples.timelines import FAST, make_rows, make_run, render
 from tests.unit.conftest import Run
 
 

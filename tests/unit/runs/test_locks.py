@@ -19,7 +19,7 @@ import pytest
 from hierfl.errors import RunFailed
 from hierfl.runs.locks import find_lock_holder as running
 from hierfl.runs.locks import hold_lock
-from tests.effort import cases
+from tests.support.suite.effort import cases
 
 LIMIT_S = 60
 

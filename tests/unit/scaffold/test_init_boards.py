@@ -15,8 +15,8 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.config.boards import BOARD_TASKS, list_boards
-from tests.boards import write_gestures
 from tests.manual.pages import ROOT
+from tests.support.boards.boards import write_gestures
 from tests.unit.scaffold.new_projects import made, run
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hierfl.errors import PayloadError
 from hierfl.numerics.bit_planes import pack_bit_planes, unpack_bit_planes
 from hierfl.secure import keys, masks
-from tests.effort import cases
+from tests.support.suite.effort import cases
 from tests.unit.secure import model
 
 ALICE = bytes.fromhex("77076d0a7318a57d3c16c17251b26645df4c2f92ebc0992ac177fba51db92c2a")

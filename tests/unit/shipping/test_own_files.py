@@ -24,7 +24,7 @@ from hierfl.deploy.ssh.units import SystemdUnit, render_unit_file
 from hierfl.errors import ConfigError
 from hierfl.shipping.code_bundle import MAX_CODE_BYTES
 from hierfl.shipping.project_files import list_project_files
-from tests.system.flower_apps import EMPTY, write_app
+from tests.support.apps.flower_apps import EMPTY, write_app
 
 EDGES = "edges=[{name: e, devices: [d, f]}]"
 

@@ -5,7 +5,7 @@ import pytest
 from hierfl.config import load_config
 from hierfl.runs.code_record import hash_user_sources
 from hierfl.shipping.project_files import list_project_files
-from tests.marked_projects import MarkedProject
+from tests.support.samples.marked_projects import MarkedProject
 
 PACKAGE = ("marked/__init__.py marked/words.txt", "marked/data/a/rows.csv", "marked/__init__.py")
 LISTINGS = {

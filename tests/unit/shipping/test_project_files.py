@@ -18,7 +18,7 @@ from hierfl.shipping.exported_files import list_node_patterns
 from hierfl.shipping.file_notice import find_git_ignored
 from hierfl.shipping.file_rules import FileRules
 from hierfl.shipping.project_files import list_code_files, list_project_files
-from tests.marked_projects import write_files
+from tests.support.samples.marked_projects import write_files
 
 TREE = "edges=[{name: east, devices: [a, b]}, {name: west, devices: [c]}]"
 

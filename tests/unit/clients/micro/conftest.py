@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.c_boards import SANITIZERS, compile_library
+from tests.support.boards.c_boards import SANITIZERS, compile_library
 
 
 @pytest.fixture(autouse=True)

@@ -13,7 +13,7 @@ from hierfl.config.reach import EdgeReach
 from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.deploy.ssh.fleet import HostFleet
 from hierfl.errors import ConfigError
-from tests.boards import make_topology
+from tests.support.boards.boards import make_topology
 
 TOPOLOGY = Path("topology.yaml")
 REAL_GATEWAY = "edges.0.gateway.address=192.0.2.20:4702"

@@ -32,7 +32,7 @@ from hierfl.numerics.signs import apply_sign_step, pack
 from hierfl.process.ports import PortReservations
 from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.tls.authority import make_certificates
-from tests.boards import (
+from tests.support.boards.boards import (
     BEST_COMMAND,
     BoardInProcess,
     hierfl_micro,

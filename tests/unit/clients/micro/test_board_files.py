@@ -18,7 +18,7 @@ from hierfl.clients.micro.board_data import BoardData, summarize_board_data
 from hierfl.clients.micro.client_modules import write_client
 from hierfl.config import Config, make_config
 from hierfl.errors import DataError
-from tests.boards import BEST_COMMAND, BoardInProcess, make_topology
+from tests.support.boards.boards import BEST_COMMAND, BoardInProcess, make_topology
 
 
 def make_keys(root: Path) -> dict:

@@ -20,7 +20,7 @@ from hierfl.clients.micro.held_out_blocks import (
 )
 from hierfl.config import Config, make_config
 from hierfl.learning.splitting.groups import FIRST_PERIOD_SAMPLES, _choose_blocks
-from tests.boards import BoardInProcess, make_topology
+from tests.support.boards.boards import BoardInProcess, make_topology
 
 hierfl_log = import_client_module("hierfl_log")
 hierfl_rows = import_client_module("hierfl_rows")

@@ -31,8 +31,8 @@ from hierfl.clients.micro.listener import GREETING
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.config import Config, make_config
 from hierfl.process.file_limits import raise_open_file_limit
-from tests.boards import BEST_COMMAND, hierfl_micro, make_topology, write_rows
 from tests.manual.pages import ROOT
+from tests.support.boards.boards import BEST_COMMAND, hierfl_micro, make_topology, write_rows
 
 hierfl_client = import_client_module("hierfl_client")
 hierfl_tcp = import_client_module("hierfl_tcp")

@@ -22,7 +22,7 @@ from hierfl.clients.micro.listener import GREETING
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.codecs import Sign
 from hierfl.config import make_config
-from tests.boards import BoardInProcess, make_topology
+from tests.support.boards.boards import BoardInProcess, make_topology
 
 PAGE = Path(__file__).parents[4] / "docs/reference/micro-protocol.md"
 

@@ -23,9 +23,9 @@ from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError
 from hierfl.planning.boards import MIN_HEAP_BYTES, describe_boards, estimate_step_s
 from hierfl.planning.plan import resolve_config
-from tests.boards import HAS_MICROPYTHON, MICROPYTHON, make_topology, write_rows
-from tests.commands import call
 from tests.manual.pages import ROOT
+from tests.support.boards.boards import HAS_MICROPYTHON, MICROPYTHON, make_topology, write_rows
+from tests.support.nodes.commands import call
 
 KEYS_WITH_BOARDS = """
     name seed restart folder start_from start_matching evaluate adapt device weights quorum failover

@@ -28,7 +28,7 @@ from hierfl.learning.training.setup import build_flat_model, make_trainer
 from hierfl.learning.training.tasks import make_task
 from hierfl.planning.boards import list_layer_sizes, make_layout
 from hierfl.planning.plan import make_plan, resolve_config
-from tests.boards import (
+from tests.support.boards.boards import (
     CLASSES,
     CSV_BY_TASK,
     BoardInProcess,

@@ -30,8 +30,8 @@ from hierfl.clients.micro.listener import GREETING, BoardListener
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.config import Config, make_config
 from hierfl.planning.plan import resolve_config
-from tests.boards import BoardInProcess, make_topology
-from tests.c_boards import (
+from tests.support.boards.boards import BoardInProcess, make_topology
+from tests.support.boards.c_boards import (
     SANITIZERS,
     SCENARIOS,
     TEST_SOURCES,

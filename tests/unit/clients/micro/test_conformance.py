@@ -42,8 +42,8 @@ from hierfl.clients.micro.connection import (
 from hierfl.clients.micro.frames import REVISION, BaseSource, BoardFrame, MessageKind
 from hierfl.clients.micro.listener import GREETING
 from hierfl.clients.micro.trainer import WEIGHTS_PER_FRAME, BoardTrainer
-from tests.boards import BEST_COMMAND, BoardInProcess, hierfl_micro
-from tests.c_boards import (
+from tests.support.boards.boards import BEST_COMMAND, BoardInProcess, hierfl_micro
+from tests.support.boards.c_boards import (
     SANITIZERS,
     SCENARIOS,
     TEST_SOURCES,

@@ -12,9 +12,9 @@ import pytest
 import yaml
 
 from hierfl.errors import ConfigError
-from tests.boards import make_topology, write_gestures
-from tests.c_boards import build_sketch
-from tests.commands import call
+from tests.support.boards.boards import make_topology, write_gestures
+from tests.support.boards.c_boards import build_sketch
+from tests.support.nodes.commands import call
 
 SENSORS = r"""
   static int count;

@@ -15,7 +15,7 @@ from hierfl.clients.micro.given_rows import write_given_rows
 from hierfl.clients.micro.row_conversion import measure_period_s
 from hierfl.config import Config, make_config
 from hierfl.errors import ConfigError
-from tests.boards import GESTURES, BoardInProcess, make_topology, write_gestures
+from tests.support.boards.boards import GESTURES, BoardInProcess, make_topology, write_gestures
 
 
 def configure(root: Path, csv: dict, task: str = "classification", **data: Any) -> Config:

@@ -31,7 +31,7 @@ from hierfl.tls.identity import NodeIdentity
 from tests.link.nodes import Federation
 
 ROOT = Path(__file__).parents[4]
-TINY = ["data.dataset=tests.system.tiny:load", "model=mlp"]
+TINY = ["data.dataset=tests.support.samples.tiny:load", "model=mlp"]
 NOWHERE = "192.0.2.1"  # kept for documents: no machine has it
 
 

@@ -12,7 +12,7 @@ from hierfl.deploy.flower import parent_check
 from hierfl.deploy.flower.commands import SuperNodeSpec
 from hierfl.deploy.flower.parent_check import check_parent, wait_for_admission
 from hierfl.errors import ConfigError
-from tests.system.harness import hierfl
+from tests.support.nodes.harness import hierfl
 
 
 def make_node(port, certs=None):

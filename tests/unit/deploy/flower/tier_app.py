@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.system.flower_apps import EMPTY, write_app
+from tests.support.apps.flower_apps import EMPTY, write_app
 
 CLIENT = 'clientapp = "app_parts:client"'
 

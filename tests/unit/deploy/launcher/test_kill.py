@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import LIMIT_S, wait_gone
+from tests.support.nodes.harness import LIMIT_S, wait_gone
 from tests.unit.deploy.launcher.federation import DEFAULT, Federation, Launch
 
 

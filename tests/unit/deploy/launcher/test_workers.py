@@ -27,7 +27,7 @@ from hierfl.planning.plan import resolve_config
 SETS = [
     "runtime=memory",
     "model=mlp",
-    "data.dataset=tests.system.tiny:load",
+    "data.dataset=tests.support.samples.tiny:load",
     "algorithm.rounds=3",
     "algorithm.edge_steps=4",
     "edges=[{name: a, devices: 2}, {name: b, devices: 1}, {name: c, devices: 1}]",

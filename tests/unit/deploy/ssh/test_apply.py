@@ -22,7 +22,7 @@ from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.package import InstallPackage
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.errors import RunFailed
-from tests.local_host import CONFIG
+from tests.support.machines.local_host import CONFIG
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to users")
 

@@ -8,7 +8,7 @@ from hierfl.config import load_config
 from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.inventory import read_inventory
 from hierfl.deploy.ssh.trials.runner import HostRunner
-from tests.marked_projects import write_files
+from tests.support.samples.marked_projects import write_files
 
 FILES = {
     "ward/__init__.py": "",

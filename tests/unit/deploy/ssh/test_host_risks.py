@@ -14,7 +14,7 @@ from hierfl.deploy.ssh.apply import apply_desired_state
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.host_risks import UDEV_RULE_FILE, build_risk_script, read_host_risks
 from hierfl.deploy.ssh.ssh import RemoteShell
-from tests.local_host import CONFIG
+from tests.support.machines.local_host import CONFIG
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the script is for Linux")
 

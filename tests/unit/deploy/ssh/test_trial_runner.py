@@ -18,7 +18,7 @@ from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.ssh import HostUnreachable
 from hierfl.deploy.ssh.trials import layout, runner
 from hierfl.deploy.ssh.trials.archives import unpack_trial_archive
-from tests.system.harness import ROOT
+from tests.support.nodes.harness import ROOT
 from tests.unit.deploy.ssh.trial_host import HOSTS, SWEEP, needs_root
 from tests.unit.run_folders import write_run
 

@@ -17,7 +17,7 @@ from hierfl.deploy.ssh.package import build_running_wheel, list_package_files
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.package_paths import SOURCE_DIR
 from hierfl.shipping.requirements import needs_torch
-from tests.local_host import CONFIG
+from tests.support.machines.local_host import CONFIG
 
 
 def read_wheel(content):

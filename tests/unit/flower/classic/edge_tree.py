@@ -23,7 +23,7 @@ from hierfl.flower.scripts.edge import ScriptEdge
 from hierfl.flower.scripts.open_grid import OpenGrid
 from hierfl.link.connector import ParentConnector
 from hierfl.link.loop import LinkLoop
-from tests.ports import reserve_address
+from tests.support.machines.ports import reserve_address
 
 LIMIT_S = 30
 OK = fl.Status(fl.Code.OK, "Success")

@@ -15,7 +15,7 @@ from hierfl.errors import ConfigError
 from hierfl.flower import Compressed, start_server
 from hierfl.flower.compression.bounded_end import BoundedServerEnd
 from hierfl.flower.compression.flat.mod import run_flat_mod
-from tests.effort import cases
+from tests.support.suite.effort import cases
 from tests.unit.flower.compression.federation import Federation, draw, rms
 from tests.unit.flower.compression.training import LAYOUTS, REGRESSIONS, compare
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from hierfl.flower.compression.node_end import NodeEnd
 from hierfl.flower.compression.server_end import ServerEnd
-from tests.effort import cases
+from tests.support.suite.effort import cases
 from tests.unit.flower.compression.federation import Federation, draw, rms
 
 SHAPES = [(), (0,), (3, 0), (7,), (32, 32), (2100,), (1, 2100), (700, 3), (40, 50), (9, 3, 4, 20)]

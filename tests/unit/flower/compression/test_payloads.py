@@ -21,7 +21,7 @@ from hierfl.flower.compression.unchanged_arrays import (
 )
 from hierfl.flower.edges import bundle
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
-from tests.effort import cases
+from tests.support.suite.effort import cases
 
 MODEL = np.tile(np.float32([0.75, -0.375, 0, 1.5]), (40, 10))
 CHANGE = np.tile(np.float32([0.125, -0.125, 0, 0.125]), (40, 10))

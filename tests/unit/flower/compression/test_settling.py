@@ -8,7 +8,7 @@ from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.mixture import GaussianMixture
 from threadpoolctl import threadpool_limits
 
-from tests.effort import cases
+from tests.support.suite.effort import cases
 from tests.unit.flower.compression.federation import draw
 from tests.unit.flower.compression.training import (
     LAYOUTS,

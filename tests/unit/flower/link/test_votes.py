@@ -27,7 +27,7 @@ from hierfl.link.flower_compat import older_records
 from hierfl.link.roster import ChildRoster
 from hierfl.optim import SignSGD, vote
 from tests.link.raw import RawChild, hello
-from tests.voting_nodes import LIMIT_S, make_net, open_cluster, run_steps
+from tests.support.nodes.voting_nodes import LIMIT_S, make_net, open_cluster, run_steps
 
 GRADIENTS = {"a": 3.0, "b": 9.0, "c": 18.0}
 

@@ -20,7 +20,7 @@ from hierfl.flower.edges.cluster import EdgeSettings
 from hierfl.flower.scripts import edge_log
 from hierfl.flower.scripts.edge import EachClientSettings, run_script_edge
 from tests.link.counting_wire import CountingWire
-from tests.ports import reserve_address
+from tests.support.machines.ports import reserve_address
 from tests.unit.flower.classic.edge_tree import LIMIT_S, Tree, make_result, wait_until
 
 ROUNDS = 3

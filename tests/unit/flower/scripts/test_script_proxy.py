@@ -14,7 +14,7 @@ from hierfl.tls.authority import make_certificates
 from hierfl.tls.identity import NodeIdentity
 from tests.link.http_proxy import Proxy
 from tests.link.trees import LIMIT_S, echoing, say, text
-from tests.ports import reserve_address
+from tests.support.machines.ports import reserve_address
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from hierfl.errors import LinkError, ParentFailed, ParentUnreachable, RunFailed
 from hierfl.flower.link.voting_client import LinkClient
 from hierfl.flower.scripts.open_grid import OpenGrid
 from hierfl.flower.scripts.waiting import hold_waiting_edges, wait_for_server_run
-from tests.ports import reserve_address
-from tests.system.harness import LIMIT_S, wait_until
+from tests.support.machines.ports import reserve_address
+from tests.support.nodes.harness import LIMIT_S, wait_until
 
 
 @pytest.fixture

@@ -15,9 +15,9 @@ from hierfl.deploy.flower.invitation import FlowerNode, JoinInvitation
 from hierfl.deploy.flower.polling import grid, run, run_monitor
 from hierfl.deploy.flower.settings import read_discovery_settings
 from hierfl.errors import RunFailed
-from tests.class_loaders import read_answers
-from tests.otlp_collector import collector, points
-from tests.system.harness import summary
+from tests.support.machines.otlp_collector import collector, points
+from tests.support.nodes.harness import summary
+from tests.support.samples.class_loaders import read_answers
 from tests.unit.conftest import Run
 from tests.unit.deploy.flower.local_superlink import LocalSuperLink, NodeConfig
 from tests.unit.deploy.flower.run_config import RUN_CONFIG
@@ -34,7 +34,7 @@ ROUNDS = 2
 """Of the region `north` per round of the cloud."""
 KEYS = {
     "model": "mlp",
-    "data.dataset": "tests.system.tiny:load",
+    "data.dataset": "tests.support.samples.tiny:load",
     "algorithm.edge_steps": 2,
     "algorithm.rounds": 2,
 }
@@ -123,8 +123,8 @@ def test_devices_take_the_clouds_order_of_classes(
 ) -> None:
     edges = Edges(monkeypatch, tmp_path / "home")
     keys = {
-        "model": "tests.class_loaders:build",
-        "data.dataset": "tests.class_loaders:load_reversed_at_devices",
+        "model": "tests.support.samples.class_loaders:build",
+        "data.dataset": "tests.support.samples.class_loaders:load_reversed_at_devices",
         "algorithm.lr": 0.3,
     }
     cloud(tmp_path / "run", **keys)

@@ -8,9 +8,9 @@ import shlex
 from pathlib import Path
 
 from tests.manual.reader import SMALL
-from tests.system.flower_apps import EMPTY, write_app
+from tests.support.apps.flower_apps import EMPTY, write_app
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 COMMANDS = """
 hierfl run

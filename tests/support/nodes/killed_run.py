@@ -11,7 +11,7 @@ from hierfl.cloud.views.base import View
 from hierfl.config import load_config
 from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.planning.plan import resolve_config
-from tests.system.harness import ENVIRONMENT, LIMIT_S, summary
+from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, summary
 
 WAIT_FOR_REPORTS = "hierfl.rounds.runner:RoundRunner.request_reports"
 

@@ -18,9 +18,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.harness import ENVIRONMENT
+from tests.support.nodes.harness import ENVIRONMENT
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PAGES = ("README.md", "docs/tutorial-containers.md", "docs/containers.md")
 COMMAND_LIMIT_S = 2400  # building the image takes minutes
 WAIT_LIMIT_S = 900

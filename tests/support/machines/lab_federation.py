@@ -8,8 +8,8 @@ from typing import Any
 
 import yaml
 
-from tests.system.harness import hierfl, summary
-from tests.system.machines import PORT, Lab
+from tests.support.machines.machines import PORT, Lab
+from tests.support.nodes.harness import hierfl, summary
 
 
 class Federation:

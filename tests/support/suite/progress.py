@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from xdist.scheduler import LoadFileScheduling
 
-RECORDED_DURATIONS = Path(__file__).with_name("durations.txt")
+RECORDED_DURATIONS = Path(__file__).parents[2] / "durations.txt"
 """A copy of the file `.durations` that a whole `make test-slow` leaves beside its progress file."""
 
 SPREAD_TESTS = (

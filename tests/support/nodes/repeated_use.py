@@ -1,6 +1,6 @@
 """Uses hierfl in one way several times in one process, and prints the open files after each time.
 
-`python -m tests.system.repeated_use WAY TIMES` writes into the current folder. The garbage
+`python -m tests.support.nodes.repeated_use WAY TIMES` writes into the current folder. The garbage
 collector is off, so whatever is not closed explicitly stays open.
 """
 
@@ -27,14 +27,14 @@ import pytest
 import hierfl
 from hierfl.cloud.views.base import RoundEvaluated
 from hierfl.errors import HierflError
-from tests.ports import reserve_address
+from tests.support.machines.ports import reserve_address
 
 from flwr.app import Context, Message, RecordDict  # isort: skip (gRPC is set up by hierfl)
 
 EDGES = [{"name": "east", "devices": 1}, {"name": "west", "devices": 2}]
 TOPOLOGY = {
     "model": "mlp",
-    "data": {"dataset": "tests.system.tiny:load"},
+    "data": {"dataset": "tests.support.samples.tiny:load"},
     "algorithm": {"rounds": 1, "edge_steps": 1},
     "edges": EDGES,
 }
@@ -61,7 +61,7 @@ def build_failing_model() -> Any:
 
 
 def fail_run(runtime: str) -> None:
-    model = "tests.system.repeated_use:build_failing_model"
+    model = "tests.support.nodes.repeated_use:build_failing_model"
     with pytest.raises(HierflError, match="the model fails"):
         run_topology(runtime, model=model, algorithm={"rounds": 1, "edge_steps": 40})
 

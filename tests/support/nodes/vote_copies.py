@@ -1,6 +1,6 @@
 """What a voted step of ResNet-18 costs a node: copies between host and GPU, and the CPU's time.
 
-    python -m tests.vote_copies [copies] [cpu] [--steps 6] [--width 64]
+    python -m tests.support.nodes.vote_copies [copies] [cpu] [--steps 6] [--width 64]
 
 `copies` counts on the tests' imitated GPU. `cpu` takes the CPU time of a node's thread for the
 optimizer's steps alone, and prints a hash of the weights, by which two versions can be compared.
@@ -18,9 +18,9 @@ from typing import Any
 import torch
 from torch import nn
 
-from tests.imitated_gpu import imitate_gpus
-from tests.vote_kinds import VOTE_KINDS, run_voted_round
-from tests.voting_nodes import fill_weights
+from tests.support.machines.imitated_gpu import imitate_gpus
+from tests.support.nodes.vote_kinds import VOTE_KINDS, run_voted_round
+from tests.support.nodes.voting_nodes import fill_weights
 
 
 def build_resnet_tensors(width: int) -> nn.Module:

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[3]
 INSTALLED_COMMAND = Path(sys.executable).with_name("hierfl")
 FORK_SERVER_MODULE = "hierfl.process.fork_server"
 

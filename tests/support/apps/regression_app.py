@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from tests.system.flower_apps import write_app
+from tests.support.apps.flower_apps import write_app
 
 FEATURES = 32
 TARGETS = 40  # enough weights for compression to round them

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.system.harness import hierfl
+from tests.support.nodes.harness import hierfl
 
-APPS = Path(__file__).parent / "apps"
+APPS = Path(__file__).with_name("stock")
 
 
 def run_app(app: Path, folder: Path, *arguments: str, config: str = "") -> Any:

@@ -25,7 +25,7 @@ from hierfl.config import Config, make_config
 from hierfl.numerics.signs import apply_sign_step, pack
 from hierfl.planning.plan import resolve_config
 from hierfl.protocol.evaluation_sums import EvaluationSums
-from tests.boards import CLASSES, CSV_BY_TASK, make_topology, write_rows
+from tests.support.boards.boards import CLASSES, CSV_BY_TASK, make_topology, write_rows
 
 TEST_SOURCES = Path(__file__).with_name("c")
 LIBRARY_SOURCES = sorted((LIBRARY_FOLDER / "src").glob("*.c"))

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from hierfl.process.ports import is_port_listening
-from tests.system.harness import ENVIRONMENT, hierfl, started, summary, wait_gone
+from tests.support.nodes.harness import ENVIRONMENT, hierfl, started, summary, wait_gone
 
 PROGRAMS = Path(sys.executable).parent
 ENGINE_PATH = os.pathsep.join(
@@ -24,7 +24,7 @@ LIMIT_S = 200
 NODES = ["--set", "edges.0.devices=2", "--set", "edges.1.devices=1"]
 TINY = {
     "model": "mlp",
-    "data.dataset": "tests.system.tiny:load",
+    "data.dataset": "tests.support.samples.tiny:load",
     "algorithm.edge_steps": 4,
     "algorithm.rounds": 4,
     "devices": 3,

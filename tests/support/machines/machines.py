@@ -19,9 +19,9 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.system.harness import ENVIRONMENT, LIMIT_S, command
+from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, command
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 BOOT = Path(__file__).with_name("boot_host.sh")
 SSHD = "/usr/sbin/sshd"
 PATIENCE_S = 600

@@ -12,7 +12,7 @@ from torch.optim import SGD
 from hierfl import optim
 from hierfl.optim import mean_vote, sign_sgd, weight_vote
 from hierfl.optim.mean_vote_checks import MeanVoteChecker
-from tests.voting_nodes import open_model_cluster
+from tests.support.nodes.voting_nodes import open_model_cluster
 
 
 class VoteKind(NamedTuple):

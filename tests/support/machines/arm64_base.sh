@@ -3,7 +3,7 @@
 # its Python 3.11, and this machine's certificates, so that pip trusts in it whom it trusts here.
 #
 #   apt-get install podman debootstrap qemu-user-static
-#   tests/system/arm64_base.sh
+#   tests/support/machines/arm64_base.sh
 #
 # As root, on any processor for which qemu is registered in the kernel; minutes when it is emulated.
 set -euo pipefail

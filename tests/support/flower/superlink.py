@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.ports import reserve_ports
-from tests.system.harness import ENVIRONMENT, LIMIT_S
+from tests.support.machines.ports import reserve_ports
+from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "flower-app"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "flower-app"
 
 
 def tool(name: str) -> str:

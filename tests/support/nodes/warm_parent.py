@@ -27,7 +27,7 @@ from setproctitle import setproctitle
 from hierfl.process import fork_server
 from hierfl.process.manager import PRELOADED_MODULES
 from hierfl.process.program import run_python_arguments
-from tests import warm_start
+from tests.support.nodes import warm_start
 
 LAUNCHER_MODULES = (
     "hierfl.apps.client",
@@ -62,7 +62,7 @@ def start_warm_parent() -> Iterator[Path]:
             Path(name, file).chmod(0o755)
         code = (
             f"import sys; sys.path.append({str(warm_start.ROOT)!r}); "
-            "from tests.warm_parent import main; main()"
+            "from tests.support.nodes.warm_parent import main; main()"
         )
         arguments = [str(listener.fileno()), fork_server.PROCESS_TITLE_PADDING]
         # The parent ends when its standard input closes.

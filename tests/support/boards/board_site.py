@@ -23,8 +23,8 @@ from hierfl.config import load_config
 from hierfl.process.manager import ManagedProcess, ProcessManager, ProcessSpec
 from hierfl.process.ports import PortReservations
 from hierfl.tls.authority import make_certificates
-from tests.boards import BEST_COMMAND, hierfl_micro, make_topology, write_rows
-from tests.system.harness import ENVIRONMENT, wait_until
+from tests.support.boards.boards import BEST_COMMAND, hierfl_micro, make_topology, write_rows
+from tests.support.nodes.harness import ENVIRONMENT, wait_until
 
 LIMIT_S = 400
 

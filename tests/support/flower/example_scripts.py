@@ -13,11 +13,11 @@ import pytest
 import yaml
 
 from hierfl.process.ports import PortReservations, wait_until_listening
-from tests.system.harness import ENVIRONMENT, LIMIT_S
+from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "flower-scripts"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "flower-scripts"
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 HIDE_TORCH = """
 import runpy, sys

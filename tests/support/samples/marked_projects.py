@@ -8,7 +8,7 @@ from typing import Any
 
 import yaml
 
-from tests.system.flower_apps import EMPTY, write_app
+from tests.support.apps.flower_apps import EMPTY, write_app
 
 MODULE_LAYOUTS = ("flat", "package", "src", "misleading", "named")
 LAYOUTS = (*MODULE_LAYOUTS, "app")

@@ -14,14 +14,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from tests.system import tiny
+from tests.support.samples import tiny
 
 LIMIT_S = 90
 """Seconds that no single wait in a test exceeds."""
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
-LIKE_MACOS = os.pathsep.join([str(Path(__file__).with_name("macos")), str(ROOT)])
+LIKE_MACOS = os.pathsep.join([str(ROOT / "tests/support/machines/macos"), str(ROOT)])
 """The PYTHONPATH of a process that lacks what macOS lacks."""
 
 ENVIRONMENT = {
