@@ -21,7 +21,8 @@ from pathlib import Path
 from tests.manual.pages import ROOT
 from tests.manual.reader import Reader
 from tests.support.machines.browser import Tab, chromium
-from tests.support.nodes.harness import LIMIT_S, hierfl, line_with, nodes, started
+from tests.support.nodes.harness import hierfl, nodes, started
+from tests.support.waiting.events import LIMIT_S, line_with
 from tests.unit.conftest import Result
 
 WIDTH = 1100

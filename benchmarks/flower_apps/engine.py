@@ -24,7 +24,8 @@ from typing import Any
 
 from benchmarks.common.process_memory import pss
 from tests.support.flower.engine import Engine, ancestors, engine, seen
-from tests.support.nodes.harness import line_with, nodes, started
+from tests.support.nodes.harness import nodes, started
+from tests.support.waiting.events import line_with
 
 TURNS = 3
 EDGE_STEPS = 15

@@ -5,9 +5,9 @@ which up to 1.42 calls `send_and_receive`, and by pushing and polling, as Flower
 (`tests/support/flower/polling_flower`). All run by turns, and so does the import of what the app
 imports, which no command can avoid.
 
-Printed are the medians of the seconds of each whole command, of those from its
-last line to its exit, and of the CPU seconds that it has used with all of its processes
-that it has waited for. Flower's simulation needs the package `ray`.
+Printed are the medians of the seconds of each whole command, of those from its last line to its
+exit, and of the CPU seconds that it has used with all of its processes that it has waited for.
+Flower's simulation needs the package `ray`.
 
     python -m benchmarks.flower_apps.flower_run --nodes 10 --turns 3
 """

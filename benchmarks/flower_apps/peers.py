@@ -22,9 +22,10 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
-from tests.support.flower.superlink import flower, tool, wait_for_port
+from tests.support.flower.superlink import flower, tool
 from tests.support.machines.ports import reserve_ports
 from tests.support.nodes.harness import ENVIRONMENT
+from tests.support.waiting.events import wait_for_port
 
 HERE = Path(__file__).parent
 APP = HERE / "round_trip_app"

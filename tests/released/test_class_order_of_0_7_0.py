@@ -15,9 +15,9 @@ import yaml
 import hierfl
 from tests.released.history import unpack_release
 from tests.support.machines.ports import reserve_address
-from tests.support.nodes.harness import LIMIT_S, wait_until
 from tests.support.samples import class_loaders
 from tests.support.samples.class_loaders import NAMES, make_topology, read_answers
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 pytestmark = [
     pytest.mark.system,

@@ -10,7 +10,8 @@ import pytest
 
 from tests.released.history import unpack_release
 from tests.support.machines.ports import reserve_ports
-from tests.support.nodes.harness import LIMIT_S, hierfl, line_with, started, summary
+from tests.support.nodes.harness import hierfl, started, summary
+from tests.support.waiting.events import LIMIT_S, line_with
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -12,15 +12,8 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.ports import PortReservations
-from tests.support.nodes.harness import (
-    ENVIRONMENT,
-    LIMIT_S,
-    command,
-    hierfl,
-    metrics,
-    summary,
-    wait_until,
-)
+from tests.support.nodes.harness import ENVIRONMENT, command, hierfl, metrics, summary
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(10 * LIMIT_S)]
 

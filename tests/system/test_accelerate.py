@@ -15,17 +15,10 @@ from typing import Any
 import pytest
 
 from tests.support.apps.flower_apps import OLDER, PROBE, STUCK, write_app
+from tests.support.apps.stock_apps import APPS
 from tests.support.flower.superlink import EXAMPLE, flower, tool
-from tests.support.nodes.harness import (
-    ENVIRONMENT,
-    LIKE_MACOS,
-    LIMIT_S,
-    hierfl,
-    line_with,
-    started,
-    wait_gone,
-    wait_until,
-)
+from tests.support.nodes.harness import ENVIRONMENT, LIKE_MACOS, hierfl, started
+from tests.support.waiting.events import LIMIT_S, line_with, wait_gone, wait_until
 
 pytestmark = pytest.mark.system
 
@@ -82,11 +75,7 @@ def test_an_app_of_the_older_kind_runs(tmp_path: Path) -> None:
 @pytest.mark.parametrize("older", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_strategy_waits_for_no_more_nodes_than_there_are(older: bool, tmp_path: Path) -> None:
     """Flower's FedAvg wants two."""
-    app = (
-        write_app(tmp_path / "app", OLDER)
-        if older
-        else Path(__file__).parents[1] / "support/apps/stock" / "numpy"
-    )
+    app = write_app(tmp_path / "app", OLDER) if older else APPS / "numpy"
     _, printed = run_app(app, 1, tmp_path)
     assert "are reduced to 1, the number of nodes" in printed
 

@@ -10,7 +10,8 @@ from hierfl.runs.adaptation_record import format_adaptation_lines
 from tests.support.flower.engine import TINY, engine, seen
 from tests.support.machines.browser import chromium
 from tests.support.nodes.failover_site import WAIT_S, open_site
-from tests.support.nodes.harness import address, hierfl, started, summary, wait_until
+from tests.support.nodes.harness import address, hierfl, started, summary
+from tests.support.waiting.events import wait_until
 from tests.truth.sites import draw_rows, make_site_topology, read_description, write_rows
 
 TASK = """

@@ -18,15 +18,8 @@ from tests.support.apps import ending_app
 from tests.support.apps.ending_app import FAULTY_ROUND, ROUNDS
 from tests.support.apps.flower_apps import write_app
 from tests.support.machines.small_disk import mount_disk
-from tests.support.nodes.harness import (
-    LIMIT_S,
-    hierfl,
-    metrics,
-    nodes,
-    started,
-    summary,
-    wait_until,
-)
+from tests.support.nodes.harness import hierfl, metrics, nodes, started, summary
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(4 * LIMIT_S)]
 

@@ -14,7 +14,8 @@ import pytest
 from hierfl.runs.node_table import read_node_table
 from tests.support.apps.flower_apps import write_app
 from tests.support.nodes.failover_site import WAIT_S, open_site
-from tests.support.nodes.harness import LIMIT_S, hierfl, metrics, summary
+from tests.support.nodes.harness import hierfl, metrics, summary
+from tests.support.waiting.events import LIMIT_S
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(4 * WAIT_S)]
 

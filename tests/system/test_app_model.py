@@ -13,7 +13,8 @@ from safetensors.numpy import load_file
 
 from tests.released.history import unpack_release
 from tests.support.apps.flower_apps import OLDER, write_app
-from tests.support.nodes.harness import LIMIT_S, hierfl, line_with, started, summary
+from tests.support.nodes.harness import hierfl, started, summary
+from tests.support.waiting.events import LIMIT_S, line_with
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=None), pytest.mark.timeout(400)]
 

@@ -9,7 +9,8 @@ import pytest
 
 from tests.support.apps.stock_apps import APPS, write_topology
 from tests.support.machines.browser import chromium
-from tests.support.nodes.harness import LIMIT_S, address, hierfl, metrics, started, summary
+from tests.support.nodes.harness import address, hierfl, metrics, started, summary
+from tests.support.waiting.events import LIMIT_S
 
 pytestmark = pytest.mark.system
 

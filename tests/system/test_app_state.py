@@ -18,7 +18,8 @@ from tests.support.apps import personal_app, secagg_app
 from tests.support.apps.flower_apps import write_app
 from tests.support.apps.personal_app import ROUNDS
 from tests.support.nodes.failover_site import WAIT_S, open_site
-from tests.support.nodes.harness import hierfl, nodes, started, summary, wait_until
+from tests.support.nodes.harness import hierfl, nodes, started, summary
+from tests.support.waiting.events import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(4 * WAIT_S)]
 

@@ -11,7 +11,8 @@ from hierfl.runs.status import format_status, read_status
 from tests.support.apps.flower_apps import write_app
 from tests.support.apps.voting_app import APP, STEPS
 from tests.support.nodes.failover_site import WAIT_S, open_site
-from tests.support.nodes.harness import hierfl, started, summary, wait_until
+from tests.support.nodes.harness import hierfl, started, summary
+from tests.support.waiting.events import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(2 * WAIT_S)]
 

@@ -27,8 +27,8 @@ from tests.support.nodes.harness import (
     metrics,
     started,
     summary,
-    wait_until,
 )
+from tests.support.waiting.events import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(2 * WAIT_S)]
 

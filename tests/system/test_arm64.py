@@ -17,7 +17,8 @@ import pytest
 
 from hierfl.process.ports import PortReservations
 from tests.support.machines.containers import PODMAN, ROOT
-from tests.support.nodes.harness import LIMIT_S, started, summary
+from tests.support.nodes.harness import started, summary
+from tests.support.waiting.events import LIMIT_S
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(7200)]
 

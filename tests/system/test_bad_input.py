@@ -8,16 +8,8 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.ports import PortReservations
-from tests.support.nodes.harness import (
-    DIGITS,
-    LIMIT_S,
-    TINY,
-    hierfl,
-    metrics,
-    nodes,
-    started,
-    summary,
-)
+from tests.support.nodes.harness import DIGITS, TINY, hierfl, metrics, nodes, started, summary
+from tests.support.waiting.events import LIMIT_S
 
 pytestmark = pytest.mark.system
 

@@ -20,8 +20,9 @@ import hierfl.flower
 from hierfl.process.ports import wait_until_listening
 from tests.support.apps.behaviours import BEHAVIOURS, CLIENTS, pack
 from tests.support.machines.ports import reserve_address
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, command, wait_until
+from tests.support.nodes.harness import ENVIRONMENT, command
 from tests.support.waiting.daemon_threads import call_in_thread
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=7)]
 

@@ -22,7 +22,8 @@ from hierfl.clients.micro.board_folder import BoardOptions, write_board_folder
 from hierfl.runs.node_table import read_node_table
 from tests.support.boards.board_site import LIMIT_S, Site, find_gateway, make_keys
 from tests.support.boards.boards import BEST_COMMAND, CPYTHON_COMMAND, hierfl_micro, write_rows
-from tests.support.nodes.harness import ROOT, hierfl, metrics, summary, wait_until
+from tests.support.nodes.harness import ROOT, hierfl, metrics, summary
+from tests.support.waiting.events import wait_until
 
 SENSOR_PROGRAM = """
 import random, sys, time

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 import torch
 
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, hierfl, summary
+from tests.support.nodes.harness import hierfl, summary
+from tests.support.nodes.killed_run import run_sabotaged
 from tests.support.samples.device_tables import arguments
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
@@ -51,16 +50,7 @@ def test_devices_share_a_compute_device_and_learn_the_same_after_a_kill(
     assert done.returncode == 0, done.stderr
     assert summary(memory)["accuracy"] > 0.4  # 0.1 without learning
 
-    script = Path(__file__).parents[1] / "support/nodes/sabotaged_run.py"
     moment = ["east-0", "hierfl.clients.device:TrainingDevice._compute_ballot@23:after", "east-0"]
-    done = subprocess.run(
-        [sys.executable, str(script), str(out), *moment, *chosen, "restart=always"],
-        capture_output=True,
-        text=True,
-        timeout=LIMIT_S,
-        env=ENVIRONMENT,
-        stdin=subprocess.DEVNULL,
-    )
-    assert done.returncode == 0, done.stderr
+    run_sabotaged(out, moment, [*chosen, "restart=always"])
     assert summary(out)["faults"]["restarts"] == 1
     assert summary(out)["model_sha256"] == summary(memory)["model_sha256"]

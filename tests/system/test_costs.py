@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes.harness import hierfl, line_with, metrics, started, wait_until
+from tests.support.nodes.harness import hierfl, metrics, started
+from tests.support.waiting.events import line_with, wait_until
 
 pytestmark = pytest.mark.system
 

@@ -16,17 +16,16 @@ from hierfl.config import CLOUD
 from tests.support.machines.small_disk import Disk, mount_disk
 from tests.support.nodes.harness import (
     ENVIRONMENT,
-    LIMIT_S,
     TINY,
     command,
     hierfl,
     kill_all,
-    line_with,
     metrics,
     nodes,
     started,
     summary,
 )
+from tests.support.waiting.events import LIMIT_S, line_with
 
 pytestmark = pytest.mark.system
 

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, TINY, command, hierfl
+from tests.support.nodes.harness import ENVIRONMENT, TINY, command, hierfl
+from tests.support.waiting.events import LIMIT_S
 
 pytestmark = [pytest.mark.system, pytest.mark.medium]
 

@@ -17,7 +17,8 @@ import pytest
 from tests.support.apps.flower_apps import write_app
 from tests.support.apps.stock_apps import APPS, assert_equal, run_app, write_topology
 from tests.support.machines.ports import reserve_ports
-from tests.support.nodes.harness import hierfl, line_with, nodes, started
+from tests.support.nodes.harness import hierfl, nodes, started
+from tests.support.waiting.events import line_with
 
 pytestmark = pytest.mark.system
 

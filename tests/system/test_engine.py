@@ -30,7 +30,8 @@ from tests.support.flower.engine import (
     seen,
 )
 from tests.support.machines.otlp_collector import collector, points
-from tests.support.nodes.harness import hierfl, line_with, metrics, started, summary, wait_until
+from tests.support.nodes.harness import hierfl, metrics, started, summary
+from tests.support.waiting.events import line_with, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 

@@ -11,7 +11,7 @@ import pytest
 from tests.support.apps.flower_apps import write_app
 from tests.support.apps.stock_apps import APPS, assert_equal, run_app, with_an_edge_tier
 from tests.support.flower.engine import LIMIT_S, engine, seen
-from tests.support.nodes.harness import wait_until
+from tests.support.waiting.events import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -15,7 +15,8 @@ import pytest
 
 from hierfl.process.ports import PortReservations
 from tests.support.flower.engine import LIMIT_S, TINY, Engine, ancestors, engine, in_memory, seen
-from tests.support.nodes.harness import metrics, started, wait_until
+from tests.support.nodes.harness import metrics, started
+from tests.support.waiting.events import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 

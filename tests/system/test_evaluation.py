@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes.harness import TINY, hierfl, metrics, nodes, started, summary, wait_until
+from tests.support.nodes.harness import TINY, hierfl, metrics, nodes, started, summary
+from tests.support.waiting.events import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 

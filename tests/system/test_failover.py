@@ -14,17 +14,8 @@ from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.planning.plan import resolve_config
 from hierfl.runs.node_table import read_node_table
 from tests.support.nodes.failover_site import PACED_TASK, WAIT_S, open_site
-from tests.support.nodes.harness import (
-    LIMIT_S,
-    TINY,
-    hierfl,
-    line_with,
-    metrics,
-    nodes,
-    started,
-    summary,
-    wait_until,
-)
+from tests.support.nodes.harness import TINY, hierfl, metrics, nodes, started, summary
+from tests.support.waiting.events import LIMIT_S, line_with, wait_until
 
 pytestmark = pytest.mark.system
 

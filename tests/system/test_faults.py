@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.nodes.harness import (
-    ENVIRONMENT,
-    LIMIT_S,
     TINY_DATA,
     hierfl,
     kill_all,
-    line_with,
     metrics,
     nodes,
     started,
     summary,
 )
+from tests.support.nodes.killed_run import run_sabotaged
+from tests.support.waiting.events import line_with
 
 pytestmark = pytest.mark.system
 
@@ -117,27 +114,12 @@ CASES = [
 def test_a_kill_at_any_moment_changes_no_bit(
     case: tuple[str, str], undisturbed: str, tmp_path: Path
 ) -> None:
-    sabotaged(TABLE[case], tmp_path)
+    run_sabotaged(tmp_path, TABLE[case], SETS)
     assert summary(tmp_path)["model_sha256"] == undisturbed
     assert [line["round"] for line in metrics(tmp_path)] == [1, 2, 3, 4]
     if case[1] != "before hello":
         assert summary(tmp_path)["faults"]["restarts"] == 1
     assert not nodes(tmp_path)
-
-
-def sabotaged(point: tuple[str, ...], out: Path) -> None:
-    """Run a federation in which a node is killed at a moment."""
-    script = Path(__file__).parents[1] / "support/nodes/sabotaged_run.py"
-    done = subprocess.run(
-        [sys.executable, str(script), str(out), *point, *SETS],
-        capture_output=True,
-        text=True,
-        timeout=LIMIT_S,
-        env=ENVIRONMENT,
-        stdin=subprocess.DEVNULL,
-    )
-    assert done.returncode == 0, done.stderr
-    assert (out / "sabotaged").exists(), "the moment never came"
 
 
 @pytest.mark.slow
@@ -152,7 +134,7 @@ def test_a_cloud_that_is_killed_after_its_last_round_has_finished_the_run(
     moment: str, undisturbed: str, tmp_path: Path
 ) -> None:
     """Its edges do not know yet that the run is over."""
-    sabotaged(("cloud", moment, "cloud"), tmp_path)
+    run_sabotaged(tmp_path, ("cloud", moment, "cloud"), SETS)
     assert summary(tmp_path)["model_sha256"] == undisturbed
     assert (tmp_path / "report.html").exists()
     assert not nodes(tmp_path)

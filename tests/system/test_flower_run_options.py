@@ -13,7 +13,8 @@ import yaml
 from hierfl.cli import main
 from tests.support.apps.flower_apps import write_app
 from tests.support.machines.ports import reserve_ports
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, command, line_with, started
+from tests.support.nodes.harness import ENVIRONMENT, command, started
+from tests.support.waiting.events import LIMIT_S, line_with
 
 pytestmark = pytest.mark.system
 

@@ -16,18 +16,8 @@ import pytest
 from hierfl.config import Config, load_config
 from hierfl.planning.plan import resolve_config
 from hierfl.process.ports import PortReservations
-from tests.support.nodes.harness import (
-    LIMIT_S,
-    TINY,
-    hierfl,
-    kill_all,
-    line_with,
-    metrics,
-    nodes,
-    started,
-    summary,
-    wait_until,
-)
+from tests.support.nodes.harness import TINY, hierfl, kill_all, metrics, nodes, started, summary
+from tests.support.waiting.events import LIMIT_S, line_with, wait_until
 
 pytestmark = pytest.mark.system
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.nodes.harness import TINY, hierfl, kill_all, line_with, metrics, started, summary
+from tests.support.nodes.harness import TINY, hierfl, kill_all, metrics, started, summary
+from tests.support.waiting.events import line_with
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 

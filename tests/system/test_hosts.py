@@ -2,21 +2,12 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.nodes.harness import (
-    DIGITS,
-    ENVIRONMENT,
-    LIMIT_S,
-    hierfl,
-    metrics,
-    nodes,
-    summary,
-)
+from tests.support.nodes.harness import DIGITS, hierfl, metrics, nodes, summary
+from tests.support.nodes.killed_run import run_sabotaged
 from tests.support.samples.device_tables import LABELS, arguments, sets, write
 
 pytestmark = pytest.mark.system
@@ -37,19 +28,9 @@ def test_a_killed_host_comes_back_with_all_its_devices(tmp_path: Path) -> None:
     done = hierfl("run", *arguments([*SETS, "runtime=memory"]), "--out", str(memory))
     assert done.returncode == 0, done.stderr
 
-    script = Path(__file__).parents[1] / "support/nodes/sabotaged_run.py"
     moment = ["laptop", "hierfl.clients.device:TrainingDevice._compute_ballot@23:after", "laptop"]
     chosen = [*SETS, HOSTS, f"security.certs={certs}", "restart=always"]
-    done = subprocess.run(
-        [sys.executable, str(script), str(out), *moment, *chosen],
-        capture_output=True,
-        text=True,
-        timeout=LIMIT_S,
-        env=ENVIRONMENT,
-        stdin=subprocess.DEVNULL,
-    )
-    assert done.returncode == 0, done.stderr
-    assert (out / "sabotaged").exists(), "the moment never came"
+    run_sabotaged(out, moment, chosen)
     assert summary(out)["model_sha256"] == summary(memory)["model_sha256"]
     assert summary(out)["faults"]["restarts"] == 3
     assert sorted(log.stem for log in (out / "logs").iterdir()) == [

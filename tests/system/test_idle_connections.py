@@ -12,17 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.machines.ports import reserve_ports
-from tests.support.nodes.harness import (
-    ENVIRONMENT,
-    LIMIT_S,
-    TINY,
-    command,
-    hierfl,
-    line_with,
-    metrics,
-    summary,
-    wait_until,
-)
+from tests.support.nodes.harness import ENVIRONMENT, TINY, command, hierfl, metrics, summary
+from tests.support.waiting.events import LIMIT_S, line_with, wait_until
 
 pytestmark = pytest.mark.system
 

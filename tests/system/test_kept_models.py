@@ -11,9 +11,10 @@ from hierfl import load_model
 from hierfl.config import load_config
 from hierfl.process.ports import PortReservations
 from hierfl.runs.kept_models import trace_model_folder
-from tests.support.nodes.harness import LIMIT_S, started, wait_until
+from tests.support.nodes.harness import started
 from tests.support.samples.garden import TOPOLOGY, write
 from tests.support.suite.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -16,17 +16,9 @@ import yaml
 
 from tests.released.history import unpack_release
 from tests.support.machines.ports import reserve_address
-from tests.support.nodes.harness import (
-    ENVIRONMENT,
-    LIMIT_S,
-    hierfl,
-    metrics,
-    nodes,
-    started,
-    summary,
-    wait_until,
-)
+from tests.support.nodes.harness import ENVIRONMENT, hierfl, metrics, nodes, started, summary
 from tests.support.samples.edited_project import MISMATCH, read_files, write_network, write_table
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=None), pytest.mark.timeout(400)]
 

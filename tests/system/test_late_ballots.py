@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes.harness import LIMIT_S, TINY, hierfl, line_with, nodes, started, summary
+from tests.support.nodes.harness import TINY, hierfl, nodes, started, summary
 from tests.support.samples.slow_device import SLEEPING_TASK, TOPOLOGY
+from tests.support.waiting.events import LIMIT_S, line_with
 
 pytestmark = [pytest.mark.system, pytest.mark.medium]
 

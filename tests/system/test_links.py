@@ -18,7 +18,8 @@ from tests.support.machines.links import (
     LinkNetwork,
     needs_links,
 )
-from tests.support.nodes.harness import LIMIT_S, command, hierfl, summary, wait_until
+from tests.support.nodes.harness import command, hierfl, summary
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900), needs_links]
 

@@ -8,7 +8,8 @@ import sys
 import pytest
 
 from tests.support.machines.links import needs_links
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S
+from tests.support.nodes.harness import ENVIRONMENT
+from tests.support.waiting.events import LIMIT_S
 
 SCRIPT = """
 import os, subprocess, threading, time

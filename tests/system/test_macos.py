@@ -19,13 +19,13 @@ from tests.support.nodes.harness import (
     DIGITS,
     ENVIRONMENT,
     LIKE_MACOS,
-    LIMIT_S,
     TINY,
     command,
     hierfl,
     started,
     summary,
 )
+from tests.support.waiting.events import LIMIT_S
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 

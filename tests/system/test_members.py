@@ -17,24 +17,22 @@ from hierfl.config import load_config
 from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.planning.plan import resolve_config
 from hierfl.process.ports import PortReservations
+from tests.support.apps.stock_apps import APPS
 from tests.support.nodes.harness import (
     ENVIRONMENT,
-    LIMIT_S,
     TINY,
     TINY_DATA,
     command,
     hierfl,
-    line_with,
     metrics,
     nodes,
     started,
     summary,
-    wait_until,
 )
+from tests.support.waiting.events import LIMIT_S, line_with, wait_until
 
 pytestmark = pytest.mark.system
 
-APPS = Path(__file__).parents[1] / "support/apps/stock"
 
 # A device is stopped while a newcomer starts. It must keep its connection for that long: a run in
 # which a device was away and voted again cannot be replayed with certainty.

@@ -6,21 +6,12 @@ import json
 import os
 import shlex
 import signal
-from pathlib import Path
 
 import pytest
 
-from tests.support.nodes.harness import (
-    LIMIT_S,
-    TINY,
-    hierfl,
-    kill_all,
-    line_with,
-    metrics,
-    nodes,
-    started,
-    summary,
-)
+from tests.support.apps.stock_apps import APPS
+from tests.support.nodes.harness import TINY, hierfl, kill_all, metrics, nodes, started, summary
+from tests.support.waiting.events import LIMIT_S, line_with
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 
@@ -60,7 +51,7 @@ def test_a_flower_app_goes_on_without_a_device_and_an_edge(tmp_path):
     run_config = {"num-server-rounds": 100, "results": str(tmp_path / "results.json")}
     topology = {
         "app": {
-            "path": str(Path(__file__).parents[1] / "support/apps/stock" / "numpy"),
+            "path": str(APPS / "numpy"),
             "run_config": run_config,
         },
         "quorum": {"heartbeat": 2},

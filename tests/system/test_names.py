@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.apps.flower_apps import PROBE, write_app
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, summary
+from tests.support.nodes.harness import ENVIRONMENT, summary
+from tests.support.waiting.events import LIMIT_S
 
 pytestmark = pytest.mark.system
 

@@ -22,7 +22,8 @@ from tests.support.machines.links import (
     LinkNetwork,
     needs_links,
 )
-from tests.support.nodes.harness import LIMIT_S, TINY_DATA, command, metrics, wait_until
+from tests.support.nodes.harness import TINY_DATA, command, metrics
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(600), needs_links]
 

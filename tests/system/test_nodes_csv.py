@@ -10,15 +10,8 @@ import pytest
 from hierfl import load_run
 from hierfl.runs.node_table import NodeTable, read_node_table
 from tests.support.apps.flower_apps import write_app
-from tests.support.nodes.harness import (
-    LIMIT_S,
-    TINY,
-    hierfl,
-    kill_all,
-    started,
-    summary,
-    wait_until,
-)
+from tests.support.nodes.harness import TINY, hierfl, kill_all, started, summary
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -19,7 +19,8 @@ from hierfl.deploy.ssh.units import UNIT_ROLES, render_unit_file
 from hierfl.planning.plan import resolve_config
 from hierfl.process.ports import PortReservations
 from hierfl.shipping.project_files import list_project_files
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, hierfl, summary
+from tests.support.nodes.harness import ENVIRONMENT, hierfl, summary
+from tests.support.waiting.events import LIMIT_S
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.cold_start]
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from hierfl.datastats.facts import Facts
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, hierfl, metrics, nodes, summary
+from tests.support.nodes.harness import hierfl, metrics, nodes, summary
+from tests.support.nodes.killed_run import run_sabotaged
 from tests.support.samples.device_tables import LABELS, ROWS, arguments, sets, write
 
 pytestmark = pytest.mark.system
@@ -81,19 +80,10 @@ def test_processes_enrol_and_end_in_the_bits_of_one_process(
 ) -> None:
     out = tmp_path / "run"
     if moment:
-        script = Path(__file__).parents[1] / "support/nodes/sabotaged_run.py"
-        command = [sys.executable, str(script), str(out), *MOMENTS[moment], *sets(data)]
-        done = subprocess.run(
-            command,
-            capture_output=True,
-            text=True,
-            timeout=LIMIT_S,
-            env=ENVIRONMENT,
-            stdin=subprocess.DEVNULL,
-        )
+        run_sabotaged(out, MOMENTS[moment], sets(data))
     else:
         done = hierfl("run", *arguments(sets(data)), "--out", str(out))
-    assert done.returncode == 0, done.stderr
+        assert done.returncode == 0, done.stderr
     assert not moment or (out / "sabotaged").exists(), "the moment never came"
     assert summary(out)["model_sha256"] == in_memory
     assert [line["round"] for line in metrics(out)] == [1, 2, 3, 4]
@@ -142,25 +132,14 @@ def test_statistics_that_are_only_sums_lead_to_the_same_bits(moment: str, tmp_pa
     ]
     hashes = set()
     for runtime in ("memory", "process"):
-        out, script = (
-            tmp_path / runtime,
-            Path(__file__).parents[1] / "support/nodes/sabotaged_run.py",
-        )
+        out = tmp_path / runtime
         if moment and runtime == "process":
-            command = [sys.executable, str(script), str(out), *MOMENTS[moment], *chosen]
-            done = subprocess.run(
-                command,
-                capture_output=True,
-                text=True,
-                timeout=LIMIT_S,
-                env=ENVIRONMENT,
-                stdin=subprocess.DEVNULL,
-            )
+            run_sabotaged(out, MOMENTS[moment], chosen)
         else:
             done = hierfl(
                 "run", *arguments(chosen), "--set", f"runtime={runtime}", "--out", str(out)
             )
-        assert done.returncode == 0, done.stderr
+            assert done.returncode == 0, done.stderr
         hashes.add(summary(out)["model_sha256"])
     assert len(hashes) == 1
 
@@ -217,18 +196,7 @@ def test_a_kill_changes_no_metric(moment: str, data: Path, tmp_path: Path) -> No
     )
     assert done.returncode == 0, done.stderr
     out = tmp_path / "run"
-    script = Path(__file__).parents[1] / "support/nodes/sabotaged_run.py"
-    command = [sys.executable, str(script), str(out), *MOMENTS[moment], *chosen]
-    killed = subprocess.run(
-        command,
-        capture_output=True,
-        text=True,
-        timeout=LIMIT_S,
-        env=ENVIRONMENT,
-        stdin=subprocess.DEVNULL,
-    )
-    assert killed.returncode == 0, killed.stderr
-    assert (out / "sabotaged").exists(), "the moment never came"
+    run_sabotaged(out, MOMENTS[moment], chosen)
     names = ("round", "accuracy", "loss", "worst")
     metric_values = [
         [[line[name] for name in names] for line in metrics(where)]

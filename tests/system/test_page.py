@@ -19,16 +19,8 @@ from hierfl.cloud.views.page.server import LivePageServer, serve_page, serve_pag
 from hierfl.cloud.views.state import RunState
 from hierfl.config import Config, load_config, make_config
 from tests.support.machines.browser import Tab, chromium
-from tests.support.nodes.harness import (
-    LIMIT_S,
-    TINY,
-    address,
-    hierfl,
-    metrics,
-    nodes,
-    started,
-    summary,
-)
+from tests.support.nodes.harness import TINY, address, hierfl, metrics, nodes, started, summary
+from tests.support.waiting.events import LIMIT_S
 
 pytestmark = pytest.mark.system
 

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.nodes.harness import LIMIT_S, TINY, line_with, nodes, started, wait_until
+from tests.support.nodes.harness import TINY, nodes, started
+from tests.support.waiting.events import LIMIT_S, line_with, wait_until
 
 pytestmark = pytest.mark.system
 

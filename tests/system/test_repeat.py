@@ -11,8 +11,9 @@ import pytest
 
 from hierfl import load_model
 from hierfl.process.ports import PortReservations
-from tests.support.nodes.harness import LIMIT_S, hierfl, started, wait_until
+from tests.support.nodes.harness import hierfl, started
 from tests.support.samples.garden import TOPOLOGY, write
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 
 @pytest.mark.slow

@@ -14,17 +14,9 @@ from hierfl.deploy.replay.main import replay_run
 from hierfl.errors import ConfigError
 from hierfl.runs.step_record import RoundRecord, read_step_record
 from hierfl.runs.strict_json import REQUIRED_LINKS
-from tests.support.nodes.harness import (
-    TINY,
-    hierfl,
-    line_with,
-    metrics,
-    nodes,
-    started,
-    summary,
-    wait_until,
-)
+from tests.support.nodes.harness import TINY, hierfl, metrics, nodes, started, summary
 from tests.support.samples import device_tables as own
+from tests.support.waiting.events import line_with, wait_until
 
 pytestmark = pytest.mark.system
 

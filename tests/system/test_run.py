@@ -16,18 +16,8 @@ import yaml
 from safetensors.numpy import load_file
 
 from hierfl.process.ports import PortReservations
-from tests.support.nodes.harness import (
-    DIGITS,
-    LIMIT_S,
-    TINY,
-    hierfl,
-    line_with,
-    metrics,
-    nodes,
-    started,
-    summary,
-    wait_gone,
-)
+from tests.support.nodes.harness import DIGITS, TINY, hierfl, metrics, nodes, started, summary
+from tests.support.waiting.events import LIMIT_S, line_with, wait_gone
 
 pytestmark = pytest.mark.system
 LONG = [

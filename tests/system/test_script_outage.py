@@ -6,7 +6,8 @@ import sys
 import pytest
 
 from tests.support.machines.links import needs_links
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S
+from tests.support.nodes.harness import ENVIRONMENT
+from tests.support.waiting.events import LIMIT_S
 
 OUTAGE_S = 45  # longer than a heartbeat and the server's timeout for unacknowledged bytes
 

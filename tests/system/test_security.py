@@ -11,7 +11,8 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.process.ports import PortReservations
-from tests.support.nodes.harness import DIGITS, LIMIT_S, hierfl, nodes, started, summary
+from tests.support.nodes.harness import DIGITS, hierfl, nodes, started, summary
+from tests.support.waiting.events import LIMIT_S
 
 pytestmark = pytest.mark.system
 

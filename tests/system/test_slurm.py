@@ -18,8 +18,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.flower.superlink import EXAMPLE
-from tests.support.nodes.harness import ENVIRONMENT, TINY, command, hierfl, summary, wait_until
+from tests.support.nodes.harness import ENVIRONMENT, TINY, command, hierfl, summary
 from tests.support.samples.edited_project import MISMATCH, write_network
+from tests.support.waiting.events import wait_until
 
 LIMIT_S = 600
 

@@ -10,15 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.machines.ports import reserve_ports
-from tests.support.nodes.harness import (
-    ENVIRONMENT,
-    LIMIT_S,
-    TINY,
-    command,
-    hierfl,
-    line_with,
-    started,
-)
+from tests.support.nodes.harness import ENVIRONMENT, TINY, command, hierfl, started
+from tests.support.waiting.events import LIMIT_S, line_with
 
 pytestmark = pytest.mark.system
 

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from tests.support.machines.ports import reserve_ports
-from tests.support.nodes.harness import LIMIT_S, hierfl, line_with, started, wait_until
+from tests.support.nodes.harness import hierfl, started
+from tests.support.waiting.events import LIMIT_S, line_with, wait_until
 
 pytestmark = pytest.mark.system
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.released.history import unpack_release
 from tests.support.machines.links import HUB, HUB_HOST, LinkKind, LinkNetwork, needs_links
-from tests.support.nodes.harness import LIMIT_S, wait_until
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 pytestmark = [
     pytest.mark.system,

@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, TINY_DATA, hierfl, metrics, summary
+from tests.support.nodes.harness import ENVIRONMENT, TINY_DATA, hierfl, metrics, summary
+from tests.support.nodes.killed_run import run_sabotaged
+from tests.support.waiting.events import LIMIT_S
 
 pytestmark = pytest.mark.system
 
@@ -31,9 +33,7 @@ def test_the_demo_survives_a_killed_cloud(strategy: str, tmp_path: Path) -> None
     done = hierfl("run", *(f"--set={key}" for key in (*sets, "runtime=memory")), f"--out={calm}")
     assert done.returncode == 0, done.stderr
     killed = tmp_path / "killed"
-    script = Path(__file__).parents[1] / "support/nodes/sabotaged_run.py"
-    command = [sys.executable, script, killed, "cloud", AFTER_ROUND_3, "cloud", "restart=always"]
-    subprocess.run([*command, *sets], timeout=LIMIT_S, env=ENVIRONMENT, check=True)
+    run_sabotaged(killed, ["cloud", AFTER_ROUND_3, "cloud"], ["restart=always", *sets])
     assert summary(killed)["faults"]["restarts"] == 1
     assert summary(killed)["model_sha256"] == summary(calm)["model_sha256"]
     returned = [[line["strategy_metrics"] for line in metrics(run)] for run in (killed, calm)]

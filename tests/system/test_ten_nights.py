@@ -14,15 +14,8 @@ import pytest
 from hierfl import load_model
 from hierfl.process.ports import PortReservations
 from hierfl.runs.repeated import find_last_model, list_runs
-from tests.support.nodes.harness import (
-    ENVIRONMENT,
-    LIMIT_S,
-    ROOT,
-    command,
-    hierfl,
-    summary,
-    wait_until,
-)
+from tests.support.nodes.harness import ENVIRONMENT, ROOT, command, hierfl, summary
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 EXAMPLE = ROOT / "examples" / "sensors"
 DATA = runpy.run_path(str(EXAMPLE / "make_data.py"))

@@ -22,16 +22,14 @@ from hierfl.process.fork_server import NETNS_DIR
 from tests.support.nodes.harness import (
     DIGITS,
     ENVIRONMENT,
-    LIMIT_S,
     TINY,
     hierfl,
-    line_with,
     metrics,
     nodes,
     started,
     summary,
-    wait_gone,
 )
+from tests.support.waiting.events import LIMIT_S, line_with, wait_gone
 
 pytestmark = [
     pytest.mark.system,

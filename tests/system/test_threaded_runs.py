@@ -7,15 +7,8 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.core_shares import PROCESSES_VARIABLE, count_own_cores
-from tests.support.nodes.harness import (
-    ROOT,
-    TINY_DATA,
-    hierfl,
-    kill_all,
-    started,
-    summary,
-    wait_until,
-)
+from tests.support.nodes.harness import ROOT, TINY_DATA, hierfl, kill_all, started, summary
+from tests.support.waiting.events import wait_until
 
 pytestmark = [
     pytest.mark.system,

@@ -15,7 +15,8 @@ import pytest
 
 from hierfl.process.ports import PortReservations, wait_until_listening
 from tests.released.history import unpack_release
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S
+from tests.support.nodes.harness import ENVIRONMENT
+from tests.support.waiting.events import LIMIT_S
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 

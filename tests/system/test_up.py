@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.ports import PortReservations
-from tests.support.nodes.harness import hierfl, line_with, started
+from tests.support.nodes.harness import hierfl, started
+from tests.support.waiting.events import line_with
 
 
 @pytest.mark.slow

@@ -23,7 +23,8 @@ from safetensors.numpy import load_file
 
 from hierfl.deploy.ssh.package import build_running_wheel
 from hierfl.process.ports import PortReservations
-from tests.support.nodes.harness import ENVIRONMENT, command, metrics, summary, wait_until
+from tests.support.nodes.harness import ENVIRONMENT, command, metrics, summary
+from tests.support.waiting.events import wait_until
 
 PYTHON = shlex.split(os.environ.get("WINDOWS_PYTHON", ""))
 if not PYTHON and sys.platform == "win32":

@@ -29,7 +29,8 @@ from hierfl.process.manager import ManagedProcess, ProcessManager
 from hierfl.runs.folder import claim_run_folder
 from hierfl.runs.old_runs import delete_old_runs
 from hierfl.runs.repeated import NextRun
-from tests.support.nodes.harness import nodes, wait_until
+from tests.support.nodes.harness import nodes
+from tests.support.waiting.events import wait_until
 from tests.truth import commuters, dealer, toy_encoder
 from tests.truth.features import FEATURES, build_edges, is_masked, nest_keys
 from tests.truth.problems import SHARED, Problem

@@ -24,7 +24,8 @@ from hierfl.process.manager import ManagedProcess, ProcessManager, ProcessSpec
 from hierfl.process.ports import PortReservations
 from hierfl.tls.authority import make_certificates
 from tests.support.boards.boards import BEST_COMMAND, hierfl_micro, make_topology, write_rows
-from tests.support.nodes.harness import ENVIRONMENT, wait_until
+from tests.support.nodes.harness import ENVIRONMENT
+from tests.support.waiting.events import wait_until
 
 LIMIT_S = 400
 

@@ -14,7 +14,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from hierfl.process.ports import is_port_listening
-from tests.support.nodes.harness import ENVIRONMENT, hierfl, started, summary, wait_gone
+from tests.support.nodes.harness import ENVIRONMENT, hierfl, started, summary
+from tests.support.waiting.events import wait_gone
 
 PROGRAMS = Path(sys.executable).parent
 ENGINE_PATH = os.pathsep.join(

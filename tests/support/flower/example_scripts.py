@@ -13,7 +13,8 @@ import pytest
 import yaml
 
 from hierfl.process.ports import PortReservations, wait_until_listening
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S
+from tests.support.nodes.harness import ENVIRONMENT
+from tests.support.waiting.events import LIMIT_S
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "flower-scripts"
 

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tests.support.machines.ports import reserve_ports
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S
+from tests.support.nodes.harness import ENVIRONMENT
+from tests.support.waiting.events import wait_for_port
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "flower-app"
 
@@ -75,15 +74,3 @@ def end(process: subprocess.Popen[bytes]) -> None:
     """End a process and what it has started."""
     os.killpg(process.pid, signal.SIGKILL)
     process.wait()
-
-
-def wait_for_port(port: int) -> None:
-    """Wait until somebody listens."""
-    deadline = time.monotonic() + LIMIT_S
-    while True:
-        try:
-            socket.create_connection(("127.0.0.1", port)).close()
-            return
-        except ConnectionRefusedError:
-            assert time.monotonic() < deadline
-            time.sleep(0.1)

@@ -10,7 +10,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.nodes.harness import ENVIRONMENT
+from tests.support.waiting.events import wait_until
 
 ROOT = Path(__file__).parents[3]
 PAGES = ("README.md", "docs/tutorial-containers.md", "docs/containers.md")
@@ -62,10 +62,8 @@ def clone_repository(target: Path) -> Path:
 
 
 def wait_for(condition: Callable[[], object], limit_s: float = WAIT_LIMIT_S) -> None:
-    limit = time.monotonic() + limit_s
-    while not condition():
-        assert time.monotonic() < limit, f"not so within {limit_s} s"
-        time.sleep(1)
+    """Wait as long as an engine may take to start its containers."""
+    wait_until(condition, limit_s)
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.common.capture import CLONE_NEWNET, enter_network_namespace
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S
+from tests.support.nodes.harness import ENVIRONMENT
+from tests.support.waiting.events import LIMIT_S
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,8 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, command
+from tests.support.nodes.harness import ENVIRONMENT, command
+from tests.support.waiting.events import LIMIT_S
 
 ROOT = Path(__file__).parents[3]
 BOOT = Path(__file__).with_name("boot_host.sh")

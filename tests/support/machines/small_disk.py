@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes.harness import wait_until
+from tests.support.waiting.events import wait_until
 
 
 class Disk:

@@ -15,8 +15,9 @@ from pathlib import Path
 
 from hierfl.config import load_config
 from hierfl.process.ports import PortReservations
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, command, hierfl, summary, wait_until
+from tests.support.nodes.harness import ENVIRONMENT, command, hierfl, summary
 from tests.support.samples import tiny
+from tests.support.waiting.events import LIMIT_S, wait_until
 from tests.truth import commuters
 
 WAIT_S = 4 * LIMIT_S

@@ -7,17 +7,13 @@ import os
 import signal
 import subprocess
 import sys
-import threading
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from tests.support.samples import tiny
-
-LIMIT_S = 90
-"""Seconds that no single wait in a test exceeds."""
+from tests.support.waiting.events import LIMIT_S, line_with, wait_gone
 
 ROOT = Path(__file__).parents[3]
 
@@ -94,15 +90,6 @@ def started(
         process.communicate(timeout=LIMIT_S)
 
 
-def line_with(process: subprocess.Popen[str], text: str) -> str:
-    """Wait for a line of standard output that contains `text`."""
-    assert process.stdout is not None
-    for line in process.stdout:
-        if text in line:
-            return line
-    raise AssertionError(f"it ended without a line that has {text!r}")
-
-
 def nodes(out: Path) -> dict[int, str]:
     """Return the processes of the run in `out`, other than the launcher: pid to command line."""
     found = {}
@@ -115,31 +102,6 @@ def nodes(out: Path) -> dict[int, str]:
             if str(out / "config.yaml") in text:
                 found[int(entry.name)] = text
     return found
-
-
-def wait_until(so: Callable[[], object], limit: float = LIMIT_S) -> None:
-    """Wait until something is so; looked at twice a second, where nothing can be waited on."""
-    end, pause = time.monotonic() + limit, threading.Event()
-    while not so():
-        assert time.monotonic() < end, f"not so within {limit:g} s"
-        pause.wait(0.5)
-
-
-def wait_gone(pids: Sequence[int], limit: float = LIMIT_S) -> None:
-    """Wait until processes, which need not be our children, have ended."""
-    for pid in pids:
-        end = time.monotonic() + limit
-        while _is_running(pid):
-            assert time.monotonic() < end, f"process {pid} is still there"
-            time.sleep(0.05)
-
-
-def _is_running(pid: int) -> bool:
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    return stat.rpartition(")")[2].split()[0] != "Z"
 
 
 def kill_all(run: subprocess.Popen[str], out: Path) -> None:

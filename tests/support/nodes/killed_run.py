@@ -1,4 +1,4 @@
-"""A run of which nodes are killed, beside the same one in which nobody is."""
+"""Runs a federation whose nodes are killed at chosen moments."""
 
 from __future__ import annotations
 
@@ -11,9 +11,31 @@ from hierfl.cloud.views.base import View
 from hierfl.config import load_config
 from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.planning.plan import resolve_config
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, summary
+from tests.support.nodes.harness import ENVIRONMENT, summary
+from tests.support.waiting.events import LIMIT_S
 
 WAIT_FOR_REPORTS = "hierfl.rounds.runner:RoundRunner.request_reports"
+
+
+def run_sabotaged(out: Path, moment: Sequence[str], sets: Sequence[str]) -> None:
+    """Run a federation of processes to its end, although a node is killed in it.
+
+    Args:
+        out: the run folder.
+        moment: the node that kills, the point in its code at which it does, and its victim;
+            `saboteur.py` describes them.
+        sets: `key=value` of the topology.
+    """
+    done = subprocess.run(
+        [sys.executable, Path(__file__).with_name("sabotaged_run.py"), out, *moment, *sets],
+        capture_output=True,
+        text=True,
+        timeout=LIMIT_S,
+        env=ENVIRONMENT,
+        stdin=subprocess.DEVNULL,
+    )
+    assert done.returncode == 0, done.stderr
+    assert (out / "sabotaged").exists(), "the moment never came"
 
 
 def killed_run(sets: Sequence[str], kills: Mapping[int, str], folder: Path) -> Path:
@@ -33,15 +55,7 @@ def killed_run(sets: Sequence[str], kills: Mapping[int, str], folder: Path) -> P
 
     # The cloud kills, so the run cannot have gone on or ended by the time of a kill.
     points = ",".join(f"{WAIT_FOR_REPORTS}@{done + 1}:before" for done in kills)
-    arguments = [out, "cloud", points, ",".join(kills.values()), *sets, "restart=always"]
-    run = subprocess.run(
-        [sys.executable, Path(__file__).with_name("sabotaged_run.py"), *arguments],
-        capture_output=True,
-        text=True,
-        timeout=LIMIT_S,
-        env=ENVIRONMENT,
-    )
-    assert run.returncode == 0, run.stderr
+    run_sabotaged(out, ["cloud", points, ",".join(kills.values())], [*sets, "restart=always"])
     assert summary(out)["faults"]["restarts"] == len(kills)
     assert summary(out)["model_sha256"] == summary(undisturbed)["model_sha256"]
     return out

@@ -21,7 +21,8 @@ import yaml
 
 from hierfl.deploy.ssh import units
 from hierfl.runs.repeated import list_runs
-from tests.support.nodes.harness import ENVIRONMENT, LIMIT_S, ROOT, wait_until
+from tests.support.nodes.harness import ENVIRONMENT, ROOT
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 DATA = runpy.run_path(str(ROOT / "examples/alarms/make_data.py"))
 PUMPS = [*DATA["SIZES"]]

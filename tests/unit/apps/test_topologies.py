@@ -21,8 +21,9 @@ from hierfl.deploy.containers.project import list_container_roles
 from hierfl.deploy.doctor.main import check_flower_app
 from hierfl.errors import ConfigError
 from hierfl.planning.plan import resolve_config
+from tests.support.apps.stock_apps import APPS
 
-APP = Path(__file__).parents[2] / "support/apps/stock/numpy"
+APP = APPS / "numpy"
 EDGES = [{"name": "east", "devices": 2}, {"name": "west", "devices": 1}]
 
 

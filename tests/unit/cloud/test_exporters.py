@@ -36,7 +36,7 @@ from hierfl.deploy.doctor import workload
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.planning.plan import resolve_config
 from tests.support.machines.otlp_collector import collector, points
-from tests.support.nodes.harness import wait_until
+from tests.support.waiting.events import wait_until
 from tests.unit.cloud.views.events import FORECAST, costing, evaluated, finished, here, step
 from tests.unit.conftest import Run
 

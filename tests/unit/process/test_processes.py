@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from hierfl.process.manager import ProcessManager, ProcessSpec
-from tests.support.nodes.harness import wait_until
+from tests.support.waiting.events import wait_until
 from tests.unit.process.child_scripts import end, script
 
 pytestmark = pytest.mark.cold_start

@@ -15,7 +15,7 @@ import pytest
 from hierfl.errors import RunFailed
 from hierfl.runs import leases, locks
 from hierfl.runs.locks import find_lock_holder, hold_lock
-from tests.support.nodes.harness import wait_until
+from tests.support.waiting.events import wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's mount table")
 

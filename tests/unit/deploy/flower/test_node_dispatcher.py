@@ -19,7 +19,7 @@ from hierfl.deploy.flower.polling import grid as polling
 from hierfl.errors import RunFailed
 from hierfl.link import link_pb2 as pb
 from hierfl.link.flower_compat import ensure_task_identity, make_error_reply, set_message_id
-from tests.support.nodes.harness import wait_until
+from tests.support.waiting.events import wait_until
 
 ensure_task_identity(1)
 

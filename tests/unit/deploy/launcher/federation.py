@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.support.nodes.harness import wait_gone
+from tests.support.waiting.events import wait_gone
 
 ROOT = Path(__file__).parents[4]
 LIMIT = 60.0

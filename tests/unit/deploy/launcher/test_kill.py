@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from tests.support.nodes.harness import LIMIT_S, wait_gone
+from tests.support.waiting.events import LIMIT_S, wait_gone, wait_until
 from tests.unit.deploy.launcher.federation import DEFAULT, Federation, Launch
 
 
@@ -40,14 +38,6 @@ def stop_before_a_restart(run: Federation, server: int) -> None:
     log = run.out / "logs" / "east-1.log"
     wait_until(lambda: "restarts in 0.2 s" in log.read_text())
     os.kill(server, signal.SIGSTOP)
-
-
-def wait_until(so: Callable[[], object]) -> None:
-    """Wait until something is so."""
-    deadline, pause = time.monotonic() + LIMIT_S, threading.Event()
-    while not so():
-        assert time.monotonic() < deadline
-        pause.wait(0.01)
 
 
 def open_files(pid: int) -> list[Path]:

@@ -16,7 +16,7 @@ from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.errors import RunFailed
 from tests.support.machines.ports import reserve_ports
-from tests.support.nodes.harness import wait_until
+from tests.support.waiting.events import wait_until
 
 SSHD = shutil.which("sshd", path="/usr/sbin:/usr/local/sbin")
 HOSTS = 12

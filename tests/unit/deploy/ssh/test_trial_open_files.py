@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import hierfl
-from tests.support.nodes.harness import wait_until
+from tests.support.waiting.events import wait_until
 from tests.unit.deploy.ssh.trial_host import needs_root
 
 

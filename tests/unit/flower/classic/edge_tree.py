@@ -1,6 +1,5 @@
 """Flower's server and a chain of edges in one process, with clients that a test plays."""
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -24,6 +23,7 @@ from hierfl.flower.scripts.open_grid import OpenGrid
 from hierfl.link.connector import ParentConnector
 from hierfl.link.loop import LinkLoop
 from tests.support.machines.ports import reserve_address
+from tests.support.waiting.events import wait_until
 
 LIMIT_S = 30
 OK = fl.Status(fl.Code.OK, "Success")
@@ -32,13 +32,6 @@ FIT = fl.FitIns(fl.ndarrays_to_parameters([np.zeros(2, "f4")]), {"rate": 0.5})
 
 def make_result(arrays, examples, **metrics):
     return fl.FitRes(OK, fl.ndarrays_to_parameters(arrays), examples, metrics)
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + LIMIT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 RESULT = make_result([np.ones(2, "f4")], 3)

@@ -13,7 +13,8 @@ from flwr.proto.transport_pb2 import ServerMessage
 
 from hierfl.flower.classic.records import JOIN_METHOD
 from hierfl.flower.scripts.open_grid import OpenGrid
-from tests.unit.flower.classic.edge_tree import LIMIT_S, wait_until
+from tests.support.waiting.events import wait_until
+from tests.unit.flower.classic.edge_tree import LIMIT_S
 
 WEIGHTS = np.random.default_rng(0).normal(size=20_000).astype("f4")
 

@@ -15,7 +15,8 @@ from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.compression.server_end import ServerEnd
 from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
 from hierfl.link import frames
-from tests.unit.flower.classic.edge_tree import LIMIT_S, wait_until
+from tests.support.waiting.events import wait_until
+from tests.unit.flower.classic.edge_tree import LIMIT_S
 from tests.unit.flower.classic.gateway_cluster import WEIGHTS, Cluster
 
 

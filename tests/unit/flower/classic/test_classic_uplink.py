@@ -18,7 +18,8 @@ from hierfl.flower.edges.cluster import EdgeSettings
 from hierfl.flower.scripts.endpoints import find_server
 from hierfl.link.connector import ParentConnector
 from tests.support.machines.ports import reserve_address
-from tests.unit.flower.classic.edge_tree import FIT, LIMIT_S, OK, make_result, wait_until
+from tests.support.waiting.events import wait_until
+from tests.unit.flower.classic.edge_tree import FIT, LIMIT_S, OK, make_result
 from tests.unit.flower.classic.gateway_cluster import Cluster
 
 

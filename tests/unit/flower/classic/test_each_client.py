@@ -9,15 +9,8 @@ from flwr.server.superlink.fleet.grpc_bidi.grpc_bridge import GrpcBridgeClosed
 from hierfl.errors import ParentUnreachable
 from hierfl.flower.classic import each_client
 from hierfl.flower.compression.server_end import ServerEnd
-from tests.unit.flower.classic.edge_tree import (
-    FIT,
-    LIMIT_S,
-    OK,
-    RESULT,
-    Tree,
-    make_result,
-    wait_until,
-)
+from tests.support.waiting.events import wait_until
+from tests.unit.flower.classic.edge_tree import FIT, LIMIT_S, OK, RESULT, Tree, make_result
 from tests.unit.flower.classic.gateway_cluster import WEIGHTS
 
 

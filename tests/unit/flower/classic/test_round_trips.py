@@ -7,7 +7,8 @@ from flwr.server.superlink.fleet.grpc_bidi.grpc_bridge import GrpcBridgeClosed
 
 from hierfl.flower.classic import dispatcher, session_relay
 from tests.link.counting_wire import CountingWire
-from tests.unit.flower.classic.edge_tree import FIT, LIMIT_S, RESULT, Tree, wait_until
+from tests.support.waiting.events import wait_until
+from tests.unit.flower.classic.edge_tree import FIT, LIMIT_S, RESULT, Tree
 
 
 @pytest.fixture

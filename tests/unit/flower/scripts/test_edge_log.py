@@ -21,7 +21,8 @@ from hierfl.flower.scripts import edge_log
 from hierfl.flower.scripts.edge import EachClientSettings, run_script_edge
 from tests.link.counting_wire import CountingWire
 from tests.support.machines.ports import reserve_address
-from tests.unit.flower.classic.edge_tree import LIMIT_S, Tree, make_result, wait_until
+from tests.support.waiting.events import wait_until
+from tests.unit.flower.classic.edge_tree import LIMIT_S, Tree, make_result
 
 ROUNDS = 3
 WEIGHTS = np.random.default_rng(0).standard_normal(100_000, "f4")

@@ -12,7 +12,7 @@ from hierfl.flower.link.voting_client import LinkClient
 from hierfl.flower.scripts.open_grid import OpenGrid
 from hierfl.flower.scripts.waiting import hold_waiting_edges, wait_for_server_run
 from tests.support.machines.ports import reserve_address
-from tests.support.nodes.harness import LIMIT_S, wait_until
+from tests.support.waiting.events import LIMIT_S, wait_until
 
 
 @pytest.fixture

@@ -1,0 +1,64 @@
+"""Waits for an event, up to a limit after which the test fails."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+LIMIT_S = 90
+"""Seconds that no single wait in a test exceeds, unless the test names another limit."""
+
+SHORTEST_PAUSE_S = 0.005
+LONGEST_PAUSE_S = 0.5
+
+
+def wait_until(condition: Callable[[], object], limit: float = LIMIT_S) -> None:
+    """Wait until a condition holds, for at most `limit` seconds."""
+    start = time.monotonic()
+    while not condition():
+        waited_s = time.monotonic() - start
+        assert waited_s < limit, f"the condition did not hold within {limit:g} s"
+        # A near event is seen at once, and a long wait leaves the cores to the nodes.
+        time.sleep(min(SHORTEST_PAUSE_S + waited_s / 10, LONGEST_PAUSE_S))
+
+
+def line_with(process: subprocess.Popen[str], text: str) -> str:
+    """Wait for a line of standard output that contains `text`."""
+    assert process.stdout is not None
+    for line in process.stdout:
+        if text in line:
+            return line
+    raise AssertionError(f"it ended without a line that has {text!r}")
+
+
+def wait_gone(pids: Sequence[int], limit: float = LIMIT_S) -> None:
+    """Wait until processes, which need not be our children, have ended."""
+    for pid in pids:
+        end = time.monotonic() + limit
+        while _is_running(pid):
+            assert time.monotonic() < end, f"process {pid} is still there"
+            time.sleep(0.05)
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return stat.rpartition(")")[2].split()[0] != "Z"
+
+
+def wait_for_port(port: int) -> None:
+    """Wait until a server listens at a port of this machine."""
+
+    def can_connect() -> bool:
+        try:
+            socket.create_connection(("127.0.0.1", port)).close()
+        except ConnectionRefusedError:
+            return False
+        return True
+
+    wait_until(can_connect)
