@@ -41,6 +41,13 @@ FAULTS = {
     20: "a torn line",
 }
 
+COLD_NIGHTS = {1, 3, 4, 5, 6, 7, 12, 29, 30}
+"""After these nights, a new Python waits for the next run, as on a Pi, and its memory is checked.
+
+They include each fault that hurts a node. After the others a fork waits, since imports are most of
+a night's work. The full card of night 4 needs the processes that start in night 3.
+"""
+
 
 def change_topology(keys):
     file = Path(TOPOLOGY)
@@ -131,14 +138,16 @@ def count_enrolments(pump):
     return Path("edge-1.log").read_text().count(f"{pump} has enrolled")
 
 
-def measure_site(site):
-    return {
-        "hub": measure_memory(*(site.nodes[node] for node in HUB)),
-        "nodes": measure_memory(*site.nodes.values()),
+def measure_site(site, night):
+    sizes = {
         "predict": measure_memory(*site.followers.values()),
         "cards": sum(measure_disk(site.get_model(pump).parent) for pump in PUMPS),
         "runs": measure_disk(site.runs) / len(list_runs(site.runs)),
     }
+    if night in COLD_NIGHTS:
+        sizes["hub"] = measure_memory(*(site.nodes[node] for node in HUB))
+        sizes["nodes"] = measure_memory(*site.nodes.values())
+    return sizes
 
 
 @pytest.mark.usefixtures("host")
@@ -164,23 +173,25 @@ def test_thirty_nights(hierfl, tmp_path, monkeypatch):  # noqa: F811
                 site.deploy(hierfl, monkeypatch, TOPOLOGY)
                 site.switch_on(*HUB, *PUMPS[1:])
             enrolments = {pump: count_enrolments(pump) for pump in PUMPS}
+            site.use_forks(night not in COLD_NIGHTS)
             pass_night(site, fault)
             site.wait(lambda: are_all_waiting(site))
-            for pump in PUMPS if night == 1 else ():
-                site.follow(pump)
+            if night == 1:
+                for pump in PUMPS:
+                    site.follow(pump)
             check_predictions(site)
             for pump in PUMPS:
                 threshold = read_run_info(site.get_model(pump))["threshold"]
                 assert site.read_predictions(pump)[-1]["threshold"] == threshold
             site.wait(lambda: len(list_runs(site.runs)) <= 4)  # the kept runs, and the model's run
-            sizes[night] = measure_site(site)
+            sizes[night] = measure_site(site, night)
             print(night, fault, json.dumps(sizes[night]), file=sys.__stderr__, flush=True)
             if night > 1 and fault in (None, "a torn line"):
                 assert all(count_enrolments(pump) > enrolments[pump] for pump in PUMPS)
         for pump in PUMPS:
             assert len({row["threshold"] for row in site.read_predictions(pump)}) > 1
     for key in sizes[1]:
-        early = max(sizes[night][key] for night in range(8, 13))
-        late = min(sizes[night][key] for night in range(26, 31))
+        early = max(sizes[night][key] for night in range(8, 13) if key in sizes[night])
+        late = min(sizes[night][key] for night in range(26, 31) if key in sizes[night])
         # A device notes a hash for each sample that it has trained on, and its log has grown.
         assert late < early * (1.1 if key == "cards" else 1.03), key

@@ -19,8 +19,10 @@ from pathlib import Path
 import psutil
 import yaml
 
+from hierfl.cli.run_context import PER_RUN_PROCESS_VARIABLE
 from hierfl.deploy.ssh import units
 from hierfl.runs.repeated import list_runs
+from tests.support.nodes import warm_start
 from tests.support.nodes.harness import ENVIRONMENT, ROOT
 from tests.support.waiting.events import LIMIT_S, wait_until
 
@@ -30,7 +32,7 @@ HUB = ["cloud", "edge-1", "pump-1"]
 
 NIGHTFALL = """
 import pathlib, sys, time
-if "cloud" in sys.orig_argv:
+if "cloud" in sys.argv:
     from hierfl.runs.repeated import NextRun
 
     def wait_until_due(self, count_new_rows, is_requested):
@@ -40,6 +42,19 @@ if "cloud" in sys.orig_argv:
     NextRun.wait_until_due = wait_until_due
 """
 """Lets a file instead of the clock say when a run is due."""
+
+SHORTCUT = """
+import os, sys
+if {variable!r} in os.environ and os.path.exists({marker!r}):
+    os.execv({python!r}, [{python!r}, {script!r}, *sys.argv[sys.argv.index("-m") :]])
+"""
+"""While a file exists, hands each new process for a run over to a fork of the warm parent."""
+
+FORKED_RUN = """
+from hierfl.process.program import main
+main(sys.argv[1:])
+"""
+"""What that fork runs after `NIGHTFALL`, which it would otherwise lack."""
 
 
 class PumpSite:
@@ -55,6 +70,7 @@ class PumpSite:
         self.torn_rows = dict.fromkeys(PUMPS, 0)
         self._readings = {pump: DATA["measure"](pump, 1, 1440) for pump in PUMPS}
         self._venv = folder / "venv"
+        self._forks_marker = folder / "forks"
         self._environment = {k: v for k, v in ENVIRONMENT.items() if k != "PYTHONPATH"}
         for pump in PUMPS:
             (folder / pump).mkdir()
@@ -75,7 +91,7 @@ class PumpSite:
         """Deploy to each Pi. They share a venv, in which pip finds all but hierfl installed."""
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", self._venv], check=True)
         (packages,) = self._venv.glob("lib/python*/site-packages")
-        (packages / "nightfall.py").write_text(NIGHTFALL.format(str(self.dark)))
+        self._write_nightfall(packages)
         (packages / "site.pth").write_text(f"{sysconfig.get_path('purelib')}\nimport nightfall\n")
         monkeypatch.setenv("PIP_NO_INDEX", "1")
         hosts, unpinned = self.folder / "hosts.yaml", self.folder / "constraints.txt"
@@ -100,6 +116,28 @@ class PumpSite:
             )
             assert done.code == 0, done
         assert (packages / "hierfl/cloud/main.py").exists()
+
+    def _write_nightfall(self, packages):
+        nightfall = NIGHTFALL.format(str(self.dark))
+        script = self._venv / "forked_run.py"
+        script.write_text(nightfall + FORKED_RUN)
+        shortcut = SHORTCUT.format(
+            variable=PER_RUN_PROCESS_VARIABLE,
+            marker=str(self._forks_marker),
+            python=str(warm_start.shell_python),
+            script=str(script),
+        )
+        (packages / "nightfall.py").write_text(shortcut + nightfall)
+
+    def use_forks(self, is_wanted):
+        """Choose whether the next processes of runs are forks, which need not import PyTorch.
+
+        A fork is no descendant of its node: limits and measurements of memory do not reach it.
+        """
+        if is_wanted:
+            self._forks_marker.touch()
+        else:
+            self._forks_marker.unlink(missing_ok=True)
 
     def switch_on(self, *nodes):
         for node in nodes:
