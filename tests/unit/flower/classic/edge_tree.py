@@ -37,6 +37,19 @@ def make_result(arrays, examples, **metrics):
 RESULT = make_result([np.ones(2, "f4")], 3)
 
 
+def open_join_call(stack, address):
+    """Return a classic client's call, which ends with `stack`, and the queue that it sends."""
+    results = SimpleQueue()
+    stack.callback(results.put, None)
+    channel = grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)])
+    join = stack.enter_context(channel).stream_stream(
+        JOIN_METHOD, response_deserializer=ServerMessage.FromString
+    )
+    call = join(iter(results.get, None), timeout=LIMIT_S)
+    stack.callback(call.cancel)  # also keeps it from the garbage collector
+    return call, results
+
+
 @dataclass
 class Client:
     """A client's call of `Join`, and the proxy that the server has for it."""
@@ -107,14 +120,7 @@ class Tree(ExitStack):
 
     def join(self):
         known = [*self.manager.all().values()]
-        results = SimpleQueue()
-        self.callback(results.put, None)
-        channel = grpc.insecure_channel(self._address, [("grpc.enable_http_proxy", 0)])
-        join = self.enter_context(channel).stream_stream(
-            JOIN_METHOD, response_deserializer=ServerMessage.FromString
-        )
-        call = join(iter(results.get, None), timeout=LIMIT_S)
-        self.callback(call.cancel)
+        call, results = open_join_call(self, self._address)
         return Client(call, results, self.wait_for_proxy(known), self._pool)
 
     def wait_for_proxy(self, known):

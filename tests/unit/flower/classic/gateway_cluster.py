@@ -2,19 +2,15 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from queue import SimpleQueue
 
-import grpc
 import numpy as np
 from flwr import common as fl
 from flwr.app import Message
 from flwr.compat.common import recorddict_compat as compat
-from flwr.proto.transport_pb2 import ServerMessage
 
-from hierfl.flower.classic.records import JOIN_METHOD
 from hierfl.flower.scripts.open_grid import OpenGrid
 from tests.support.waiting.events import wait_until
-from tests.unit.flower.classic.edge_tree import LIMIT_S
+from tests.unit.flower.classic.edge_tree import LIMIT_S, open_join_call
 
 WEIGHTS = np.random.default_rng(0).normal(size=20_000).astype("f4")
 
@@ -30,14 +26,7 @@ class Cluster(ExitStack):
 
     def call(self):
         """Return a new call, and the function that writes to it."""
-        results = SimpleQueue()
-        self.callback(results.put, None)
-        channel = grpc.insecure_channel(self.address, [("grpc.enable_http_proxy", 0)])
-        join = self.enter_context(channel).stream_stream(
-            JOIN_METHOD, response_deserializer=ServerMessage.FromString
-        )
-        call = join(iter(results.get, None), timeout=LIMIT_S)
-        self.callback(call.cancel)  # also keeps it from the garbage collector
+        call, results = open_join_call(self, self.address)
         return call, results.put
 
     def join(self):
