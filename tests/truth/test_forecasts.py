@@ -22,6 +22,7 @@ from tests.support.suite.expected_warnings import (
     allow_warnings,
 )
 from tests.truth.answers import run_command
+from tests.truth.brief_adaptation import shorten_rate_trials
 from tests.truth.seeded_noise import seed_noise
 
 START = datetime(2025, 4, 28)
@@ -33,6 +34,11 @@ LATER_ROWS = 400
 @pytest.fixture(autouse=True)
 def _enter_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture(autouse=True)
+def _adapt_briefly(monkeypatch):
+    shorten_rate_trials(monkeypatch)
 
 
 def write_log(file: str, columns: dict, rows=slice(None)) -> None:
@@ -56,7 +62,9 @@ def init_forecast(logs: list[dict], *options: str, rows=slice(ROWS)) -> dict:
     for number, log in enumerate(logs):
         write_log(f"data/pi-{number}/log.csv", log, rows)
     run_command("init", ".", "--data", "data", "--forecast", "y", *options)
-    return yaml.safe_load(Path("topology.yaml").read_text()) | {"runtime": "memory"}
+    keys = yaml.safe_load(Path("topology.yaml").read_text()) | {"runtime": "memory"}
+    keys["adapt"]["steps"] = 2  # these tests judge the common model, which does not depend on it
+    return keys
 
 
 def train(keys: dict, out: str = "run", **algorithm) -> dict:
@@ -146,6 +154,7 @@ def test_later_rows_are_forecast_nearly_as_well_as_is_possible(name, monkeypatch
     seed_noise(monkeypatch)
     logs = [VARIANTS.get(name, dict)(make_log(seed)) for seed in range(3)]
     keys = init_forecast(logs)
+    keys["adapt"]["alone"] = False  # it would double the training; the shorter runs have it
     if name == "secure-sum":
         keys["privacy"] = {"kind": name}
     if name == "sign-dp":

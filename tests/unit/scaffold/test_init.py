@@ -22,6 +22,7 @@ from hierfl.learning.data.datasets import get_dataset_source
 from hierfl.learning.training.tasks import BUILTIN_TASKS
 from hierfl.scaffold.samples import generate_sample_files
 from hierfl.scaffold.write import TEMPLATE_FOLDER
+from tests.truth.brief_adaptation import shorten_rate_trials
 from tests.unit.scaffold.new_projects import made, run
 
 IMAGES = ("classification", "reconstruction")
@@ -83,17 +84,20 @@ def test_every_combination_is_valid(
 @pytest.mark.timeout(600)
 def test_each_task_learns_and_reports_metrics(task: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The figures of the model get better, on a device's own samples."""
+    shorten_rate_trials(monkeypatch)
     made(monkeypatch, *flags("own", task, "one"))
     losses = []
-    for rounds in (1, 12):
-        sets = ["--set", "runtime=memory", "--set", f"algorithm.rounds={rounds}"]
-        sets += ["--set", "adapt.steps=10"]  # the default would take most of the test's time
+    # Only the short run adapts the model and has threads. Adapting takes longer than the rounds,
+    # and threads wait for each other while other tests use the cores.
+    for rounds, savings in ((1, ["adapt.steps=2"]), (12, ["adapt=null", "threads=1"])):
+        keys = ["runtime=memory", "algorithm.batch_size=16", f"algorithm.rounds={rounds}", *savings]
+        sets = [f"--set={key}" for key in keys]
         assert run("run", "topology.yaml", "--out", f"runs/{rounds}", *sets) == 0
         lines = Path(f"runs/{rounds}/metrics.jsonl").read_text().splitlines()
         losses.append(json.loads(lines[-1])["train_loss"])
         sys.modules.pop("task", None)
+        assert run("evaluate", f"runs/{rounds}", "--data", "data/device-1") == 0
     assert losses[1] < 0.8 * losses[0]
-    assert run("evaluate", "runs/12", "--data", "data/device-1") == 0
     if task != "segmentation":  # a score is one number
         assert (
             run("evaluate", "runs/12", "--data", "data/device-1", "--out", "runs/12/scores.csv")
@@ -343,7 +347,8 @@ def test_files_for_training_and_for_evaluation(
 ) -> None:
     Path("garden").mkdir()
     Path("garden/train.csv").write_text(rows("soil", "light", "state"))
-    Path("garden/test.csv").write_text(rows("soil", "light", *["state"] * labelled))
+    test_columns = ["soil", "light", "state"] if labelled else ["soil", "light"]
+    Path("garden/test.csv").write_text(rows(*test_columns))
     data = topology_of("garden", monkeypatch=monkeypatch)["data"]
     held_out = {"test": "test.csv"} if labelled else {}
     csv = {"files": "train.csv", **held_out, "target": "state", "missing": "mean"}

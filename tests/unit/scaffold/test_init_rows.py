@@ -9,6 +9,7 @@ from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostin
 
 import hierfl as api
 from hierfl.config import load_config
+from tests.truth.brief_adaptation import shorten_rate_trials
 
 
 @pytest.fixture
@@ -35,12 +36,13 @@ def draw_table(seed, *names, rows=60):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("blank", [None, "", "?"])
-def test_columns_that_only_one_device_has_are_inputs(init, hierfl, blank):
+def test_columns_that_only_one_device_has_are_inputs(init, hierfl, blank, monkeypatch):
+    shorten_rate_trials(monkeypatch)
     full = draw_table(0, "iron") | {"ward": ["east", "west", "east", ""] * 15}
     empty = {} if blank is None else {"iron": [blank] * 60, "ward": [blank] * 60}
     config = init(a=draw_table(1) | empty, b=full, c=draw_table(2) | empty)
     assert config.data.dataset.csv.optional == (("iron", "ward") if blank is None else None)
-    quick = ["--set", "runtime=memory", "--set", "algorithm.rounds=1"]
+    quick = ["--set", "runtime=memory", "--set", "algorithm.rounds=1", "--set", "adapt.steps=2"]
     assert hierfl("run", "project/topology.yaml", "--out", "run", *quick).code == 0
     expected = {"u", "v", "iron", "iron=<missing>", "ward=east", "ward=west"}
     assert {*api.load_model("run").facts.columns} == expected
@@ -85,7 +87,8 @@ def test_nonlinear_problems_are_learnt_about_as_well_as_by_trees(init, has_class
         return {f"x{i}": column for i, column in enumerate(x[rows].T)} | {"y": y[rows]}
 
     config = init(a=select(slice(1000)), b=select(slice(1000, 2000)))
-    run = api.run(config, runtime="memory", out="run", progress=False)
+    common_only = config.model_copy(update={"adapt": None})  # the common model stays the same
+    run = api.run(common_only, runtime="memory", out="run", progress=False)
     ours = api.load_model(run.folder).predict(select(slice(2000, None))).astype(float)
     trees = HistGradientBoostingClassifier() if has_classes else HistGradientBoostingRegressor()
     theirs = trees.fit(x[:2000], y[:2000]).predict(x[2000:])
