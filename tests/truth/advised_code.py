@@ -76,9 +76,9 @@ def load_own_digits(node, is_skewed):
 
     inputs, labels = load_digits(return_X_y=True)
     rng = np.random.default_rng(0)
-    homes = np.where(
-        rng.random(len(labels)) < 0.8 * is_skewed, labels, rng.permutation(len(labels))
-    )
+    share_by_class = 0.8 if is_skewed else 0.0
+    goes_by_class = rng.random(len(labels)) < share_by_class
+    homes = np.where(goes_by_class, labels, rng.permutation(len(labels)))
     is_own = homes % 4 == "abcd".index(node.name)
     return hierfl.Data((np.float32(inputs[is_own]), labels[is_own]))
 

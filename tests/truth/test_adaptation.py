@@ -137,7 +137,8 @@ def test_a_new_device_is_as_good_as_alone(scaling, tmp_path, capsys, caplog):
     topology = topology.replace(f"data.standardize={scaling}", adapt=False)
     run = hierfl.run(topology, out=tmp_path / "run", progress=False)
     inputs, labels = draw_rows(1, 4400, [-1, 0, 1])
-    inputs += 20 * (scaling == "device")
+    if scaling == "device":
+        inputs += 20
     rows = inputs[:400], labels[:400]
     new = inputs[400:], labels[400:]
     data = write_rows(tmp_path / "shed", rows)

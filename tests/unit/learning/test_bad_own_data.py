@@ -95,10 +95,8 @@ DECOMPOSED = normalize("NFD", ROWS)
         DECOMPOSED.encode(),
         ROWS.replace("\n", "\r\n\r\n").encode(),
         ROWS.replace("\n", ",\n").encode(),
-        b"".join(
-            b"%d," % i * (i > 0) + b"," * (i == 0) + line.encode() + b"\n"
-            for i, line in enumerate(ROWS.splitlines())
-        ),
+        # The header, which is line 0, has no name for the column of numbers.
+        "".join(f"{i or ''},{line}\n" for i, line in enumerate(ROWS.splitlines())).encode(),
     ],
     ids=["UTF-16", "with a mark", "as on macOS", "empty lines", "an empty column", "row numbers"],
 )

@@ -249,7 +249,7 @@ def test_lines_of_files_in_the_folders_of_their_classes(hierfl: Run) -> None:
 def tables() -> None:
     """A pump is broken if it is loud or hot; the devices' files differ in all that they may."""
     notes = [f"{text} {n}" for n in range(4) for text in TEXTS]
-    rows = [(note, 20 + 60 * (i % 3 == 0), i % 2) for i, note in enumerate([*notes, "42", ""])]
+    rows = [(note, 20 if i % 3 else 80, i % 2) for i, note in enumerate([*notes, "42", ""])]
     for device, names, places in (("a", "note,heat,hall", "xy"), ("b", "Note,heat,hall", "yz")):
         lines = [
             f'"{note}",{heat},{places[hall]},{"bad" if "loud" in note or heat > 50 else "good"}'

@@ -47,7 +47,7 @@ def test_others_wait_until_the_first_has_the_file(
         command = [sys.executable, "-c", PROGRAM, *arguments]
         return subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.DEVNULL)
 
-    first = start("first", *["fails"] * fails)
+    first = start("first", "fails") if fails else start("first")
     end = time.monotonic() + 60
     while not (tmp_path / "cache").exists() and first.poll() is None and time.monotonic() < end:
         time.sleep(0.01)

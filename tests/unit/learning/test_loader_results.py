@@ -367,6 +367,8 @@ def load_jittered(has_test):
 @pytest.mark.parametrize("has_test", [False, True])
 def test_augmented_held_out_samples_get_a_warning(has_test, caplog):
     dataset = f"{{name: '{__name__}:load_jittered', options: {{has_test: {has_test}}}}}"
-    sets = ["model=linear", f"data.dataset={dataset}", *["data.validation=0.3"] * (not has_test)]
+    sets = ["model=linear", f"data.dataset={dataset}"]
+    if not has_test:
+        sets.append("data.validation=0.3")
     load_node_data(load_config(None, sets))
     assert ("augmented" in caplog.text) != has_test

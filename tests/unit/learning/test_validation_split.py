@@ -62,7 +62,9 @@ def test_a_sample_keeps_its_side_when_the_log_grows_and_rotates(kind, tmp_path, 
             return load(root, "data.dataset={npz: {}}")
         features = "[a, word]" if files == 1 else "[word, a]"
         keys = [f"data.dataset={{csv: {{target: row, features: {features}}}}}"]
-        return load(root, *keys, *["data.partition={kind: iid}"] * (kind == "shared csv"))
+        if kind == "shared csv":
+            keys.append("data.partition={kind: iid}")
+        return load(root, *keys)
 
     trained, held_out = sides(load_rows(np.arange(600), 1))
     later_trained, later_held_out = sides(load_rows(np.arange(150, 900), 3))

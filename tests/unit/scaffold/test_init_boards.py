@@ -80,7 +80,7 @@ def test_the_readme_leads_from_a_trial_to_a_board_s_folder(monkeypatch, capsys) 
     commands = re.findall("^hierfl (.*)", (here / "README.md").read_text(), re.M)
     for command in commands:
         if "--apply" not in command:  # with --units, no host is asked
-            options = ["--units"] * command.startswith("deploy")
+            options = ["--units"] if command.startswith("deploy") else []
             assert run(*shlex.split(command), *options) == 0, capsys.readouterr().err
     assert "device" not in (here / "hosts.yaml").read_text()
     settings = json.loads((here / "board/settings.json").read_text())

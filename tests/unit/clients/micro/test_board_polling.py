@@ -195,7 +195,12 @@ def test_patience_ends_in_every_state(
     if has_heartbeats:
         gateway.wait = lambda _: (gateway.sleep(1), gateway.ask(MessageKind.HELLO, GREETING))
     assert hierfl_micro.train(patience_s=3) is False
-    expected = 3 if not is_set_up else 600 if has_heartbeats else 30
+    if not is_set_up:
+        expected = 3
+    elif has_heartbeats:
+        expected = 600
+    else:
+        expected = 30
     assert gateway.now == pytest.approx(expected, abs=2)
 
 

@@ -198,7 +198,10 @@ def test_deadlines_that_boards_would_miss(topology: Path, overrides: list, warni
     facts = Facts(100, columns=("a", "b", "c", "d"), labels=("x", "y", "z"))
     _, time, *warnings = describe_boards(load_config(topology, overrides), facts)
     assert "on a Pico W, a step takes about 0.31 s" in time  # 63 parameters, batches of 64
-    assert [warning in line for line in warnings] == [True] * bool(warning)
+    if warning:
+        assert len(warnings) == 1 and warning in warnings[0]
+    else:
+        assert not warnings
 
 
 def test_the_folder_of_a_board(topology: Path) -> None:

@@ -252,7 +252,8 @@ def test_gradients_are_those_of_pytorch(client: ClientProcess, task: str, sizes:
     table = pd.concat([pd.DataFrame(inputs), pd.DataFrame(targets).add_prefix("y")], axis=1)
     table.add_prefix("x").to_csv(client.data / "rows.csv", index=False)
     has_classes = task == "classification"
-    class_weights = generator.uniform(0.5, 2, sizes[-1] * has_classes)
+    class_count = sizes[-1] if has_classes else 0
+    class_weights = generator.uniform(0.5, 2, class_count)
 
     layers = []
     for width, outputs in pairwise(sizes):
@@ -282,8 +283,10 @@ def test_gradients_are_those_of_pytorch(client: ClientProcess, task: str, sizes:
         "columns": [],
         "labels": [],
         "positions": [*range(sizes[0])],
-        "classes": [*range(sizes[-1] * has_classes)],
-    } | ({"balanced": True} if has_classes else {})
+        "classes": [*range(class_count)],
+    }
+    if has_classes:
+        description["balanced"] = True
     scaled = width - has_classes
     floats = np.float32([*[5] * scaled, *[2] * scaled, *class_weights])
     setup = json.dumps(description, separators=(",", ":")).encode() + b"\n" + floats.tobytes()
@@ -306,8 +309,10 @@ def predict_in_process(root: Path) -> list[list[object]]:
             answer = model.predict(rows[:end][-model.window :] if model.window else row)
         except ValueError:
             answer = ""
-        is_alarm = model.threshold is not None and answer != "" and answer > model.threshold
-        answers.append([*np.atleast_1d(answer).tolist(), *["alarm"] * is_alarm])
+        cells = np.atleast_1d(answer).tolist()
+        if model.threshold is not None and answer != "" and answer > model.threshold:
+            cells.append("alarm")
+        answers.append(cells)
     return answers
 
 
@@ -336,9 +341,8 @@ def test_a_whole_run_and_its_predictions(
         np.testing.assert_allclose(sums, expected[2].sums[name], rtol=1e-3, err_msg=name)
     # Only the first base, and the best one for an alarm, travel whole.
     parts = math.ceil(len(ballots[0][0]) * 8 / WEIGHTS_PER_FRAME)
-    assert client.kinds.count(MessageKind.WEIGHTS) == parts * (
-        1 + (config.task == "reconstruction")
-    )
+    whole_models = 2 if config.task == "reconstruction" else 1
+    assert client.kinds.count(MessageKind.WEIGHTS) == parts * whole_models
 
     lines = client.print_predictions().splitlines()
     for line, answer in zip(lines, predict_in_process(tmp_path), strict=True):

@@ -28,7 +28,8 @@ def fill(folder: Path, kind: str, damaged: int) -> None:
             rows = "".join(f"{i}.5,{j},{'uv'[j % 2]}\n" for j in range(4))
             file.write_text(f"a,b,y\n{rows}")
         if i < damaged:
-            file.write_bytes(file.read_bytes()[: 60 * (kind == "npz")])
+            kept_bytes = 60 if kind == "npz" else 0
+            file.write_bytes(file.read_bytes()[:kept_bytes])
 
 
 @pytest.mark.parametrize("kind", KINDS)

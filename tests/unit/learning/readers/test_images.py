@@ -38,7 +38,8 @@ def images(tmp_path: Path) -> None:
 def damage(folder: Path, *names: str) -> None:
     for name in names:
         data = (folder / name).read_bytes()
-        (folder / name).write_bytes(data[: len(data) // 2 * (name != "0.png")])
+        kept_bytes = 0 if name == "0.png" else len(data) // 2
+        (folder / name).write_bytes(data[:kept_bytes])
 
 
 @pytest.mark.medium
