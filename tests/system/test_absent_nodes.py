@@ -7,13 +7,24 @@ import os
 import signal
 import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from hierfl.process.ports import PortReservations
-from tests.support.nodes.harness import ENVIRONMENT, command, hierfl, metrics, summary
+from tests.support.nodes.harness import (
+    ENVIRONMENT,
+    TINY_DATASET,
+    TINY_FOLDER,
+    command,
+    hierfl,
+    metrics,
+    summary,
+)
+from tests.support.nodes.warm_runs import make_node_command
 from tests.support.waiting.events import LIMIT_S, wait_until
+from tests.support.waiting.side_by_side import SideBySide
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(10 * LIMIT_S)]
 
@@ -45,9 +56,11 @@ class Nodes:
 
     def configure(self, text: str) -> None:
         cloud, east, west = self._addresses
+        self._make_command = make_node_command if "repeat:" in text else command
         (self.folder / "faulty.py").write_text(TASK)
         (self.folder / "t.yaml").write_text(
-            "name: t\ntask: faulty:Faulty\nmodel: mlp\ndata: {dataset: digits}\n"
+            "name: t\ntask: faulty:Faulty\nmodel: mlp\n"
+            f"data: {{dataset: {TINY_DATASET}, root: '{TINY_FOLDER}'}}\n"
             f"algorithm: {{edge_steps: 3, rounds: 6}}\ncloud: {{address: '{cloud}'}}\nedges:\n"
             f"- {{name: east, address: '{east}', devices: [a, b]}}\n"
             f"- {{name: west, address: '{west}', devices: [c]}}\n{text}\n"
@@ -61,7 +74,7 @@ class Nodes:
             own = "--out=runs" if role == "cloud" else f"--name={name}"
             with (self.folder / f"{name}.log").open("ab") as log:
                 self.running[name] = subprocess.Popen(
-                    command(role, "t.yaml", own, *options),
+                    self._make_command(role, "t.yaml", own, *options),
                     cwd=self.folder,
                     stdout=log,
                     stderr=log,
@@ -91,16 +104,20 @@ class Nodes:
         return kept.get("model_sha256") == summary(self.folder / run)["model_sha256"]
 
 
-@pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
+@contextmanager
+def open_nodes(folder: Path) -> Iterator[Nodes]:
     with PortReservations() as ports:
-        nodes = Nodes(tmp_path, [ports.reserve_port("", "127.0.0.1:0") for _ in range(3)])
+        nodes = Nodes(folder, [ports.reserve_port("", "127.0.0.1:0") for _ in range(3)])
         try:
             yield nodes
         finally:
             nodes.kill(*nodes.running)
 
 
+side_by_side = SideBySide(at_once=4, set_up=open_nodes)
+
+
+@side_by_side
 def test_a_run_goes_on_without_an_edge_whose_only_device_hangs(nodes: Nodes) -> None:
     nodes.configure("repeat: {every: 1h}\nquorum: {step_timeout: 15, round_timeout: 45}")
     nodes.start("cloud", "east", "west", "a", "b")
@@ -114,6 +131,7 @@ def test_a_run_goes_on_without_an_edge_whose_only_device_hangs(nodes: Nodes) -> 
     wait_until(lambda: nodes.has_model("west", "runs/1"), 3 * LIMIT_S)
 
 
+@side_by_side
 def test_the_pause_has_a_device_that_has_slept_and_lacks_one_that_dies(nodes: Nodes) -> None:
     nodes.configure(
         "repeat: {every: 1h}\nquorum: {step_timeout: 5, heartbeat: 3}\nnotify: cat >> notified"
@@ -135,6 +153,7 @@ def test_the_pause_has_a_device_that_has_slept_and_lacks_one_that_dies(nodes: No
 
 
 @pytest.mark.parametrize(("stays", "heartbeat"), [(True, 600), (False, 600), (False, 5)])
+@side_by_side
 def test_a_device_that_dozes_at_the_end_gets_the_model_or_says_so(
     nodes: Nodes, stays: bool, heartbeat: int
 ) -> None:
@@ -160,6 +179,7 @@ def test_a_device_that_dozes_at_the_end_gets_the_model_or_says_so(
         assert nodes.has_model("a", "runs")
 
 
+@side_by_side
 def test_a_single_run_waits_for_a_device_and_ends_all_when_it_is_finished(nodes: Nodes) -> None:
     everybody = "cloud", "east", "west", "a", "b", "c"
     nodes.configure("quorum: {heartbeat: 3}")
