@@ -9,13 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from hierfl.cloud.views.base import View
-from hierfl.deploy.launcher.in_process import run_in_memory
-from hierfl.planning.plan import resolve_config
 from hierfl.runs.node_table import read_node_table
 from tests.support.nodes.failover_site import PACED_TASK, WAIT_S, open_site
 from tests.support.nodes.harness import TINY, hierfl, metrics, nodes, started, summary
 from tests.support.waiting.events import LIMIT_S, line_with, wait_until
+from tests.support.waiting.side_by_side import SideBySide
 
 pytestmark = pytest.mark.system
 
@@ -24,32 +22,30 @@ def slow(test):
     return pytest.mark.slow(pytest.mark.timeout(4 * WAIT_S)(test))
 
 
-@pytest.fixture
-def site(tmp_path):
-    with open_site(tmp_path) as site:
-        yield site
+side_by_side = SideBySide(at_once=3, set_up=open_site)
 
 
 @slow
 @pytest.mark.parametrize("victim", ["east", "east-0"])
-def test_secure_sums_go_on_when_an_edge_or_its_third_device_is_killed(tmp_path, victim):
-    topology = tmp_path / "tree.yaml"
+@side_by_side
+def test_secure_sums_go_on_when_an_edge_or_its_third_device_is_killed(site, victim):
+    topology = site.folder / "tree.yaml"
     topology.write_text(
         "edges: [{name: east, devices: 3}, {name: west, devices: 3}]\nfailover: {after: 1}\n"
         "hosts: {rest: [east-1, east-2, west-0, west-1, west-2]}\nprivacy: {kind: secure-sum}\n"
         "evaluate: {at: devices, keep_best: true}\nsecurity: {certs: certs}\n"
         "algorithm: {name: ef-lion, rounds: 20}\ntask: paced:Paced\n"
     )
-    (tmp_path / "paced.py").write_text(PACED_TASK)
-    (tmp_path / "slow").touch()
-    assert hierfl("certs", str(topology), "--out", str(tmp_path / "certs")).returncode == 0
-    out = tmp_path / "run"
-    with started("run", str(topology), *TINY, "--out", str(out), cwd=tmp_path) as run:
+    (site.folder / "paced.py").write_text(PACED_TASK)
+    (site.folder / "slow").touch()
+    assert hierfl("certs", str(topology), "--out", str(site.folder / "certs")).returncode == 0
+    out = site.folder / "run"
+    with started("run", str(topology), *TINY, "--out", str(out), cwd=site.folder) as run:
         line_with(run, "round  2/")
         pid = next(pid for pid, text in nodes(out).items() if f"--name {victim} " in text)
         os.kill(pid, signal.SIGKILL)
         wait_until(lambda: "east" not in metrics(out)[-1]["quorum"], WAIT_S)
-        (tmp_path / "slow").unlink()
+        (site.folder / "slow").unlink()
         _, errors = run.communicate(timeout=WAIT_S)
     assert run.returncode == 0, errors
     first, *_, last = metrics(out)
@@ -112,19 +108,19 @@ AWAY = {"e-0": "north", "e-1": "west"}
 AT_HOME = {"east": 2, "north": 2, "west": 2}
 
 
-def run_undisturbed(site, monkeypatch):
+def run_undisturbed(site):
     """Return the summary of the site's topology in one process, without failover."""
     out = site.folder / "undisturbed"
-    out.mkdir()
-    monkeypatch.chdir(out)  # here the task is not slow
-    config = site.config.model_copy(update={"failover": None, "task": "classification"})
-    run_in_memory(resolve_config(config), out, View())
+    keys = ("--set=runtime=memory", "--set=failover=null", "--set=task=classification")
+    done = hierfl("run", "t.yaml", *keys, f"--out={out}", cwd=site.folder, timeout=WAIT_S)
+    assert done.returncode == 0, done.stderr
     return summary(out)
 
 
 @slow
 @pytest.mark.parametrize("fault", ["killed", "restarted", "stopped", "cut off"])
-def test_the_devices_of_a_lost_edge_vote_at_the_others(site, fault, monkeypatch):
+@side_by_side
+def test_the_devices_of_a_lost_edge_vote_at_the_others(site, fault):
     site.configure(THREE_EDGES)
     cable, through_cable = site.lay_cable("cloud")
     site.start("cloud", "north", "west", "pis")
@@ -156,7 +152,7 @@ def test_the_devices_of_a_lost_edge_vote_at_the_others(site, fault, monkeypatch)
     there_and_back = ["has moved from east to west", "has moved from west to east"]
     assert site.list_moves("e-1") == there_and_back[: 1 if fault == "killed" else 2]
     assert "e-1" in (site.run / "report.html").read_text()
-    undisturbed = run_undisturbed(site, monkeypatch)
+    undisturbed = run_undisturbed(site)
     print(f"accuracy {summary(site.run)['accuracy']}, undisturbed {undisturbed['accuracy']}")
     assert summary(site.run)["accuracy"] >= undisturbed["accuracy"] - 0.02
     site.check_replay()
@@ -174,7 +170,8 @@ edges:
 
 
 @slow
-def test_quick_restarts_move_nobody_and_keep_the_hash(site, monkeypatch):
+@side_by_side
+def test_quick_restarts_move_nobody_and_keep_the_hash(site):
     site.configure(
         f"{TWO_EDGES}algorithm: {{name: ef-lion, rounds: 30, edge_steps: 4}}\n"
         "failover: {after: 120}\nhosts: {pis: [a, b, c]}"
@@ -185,11 +182,12 @@ def test_quick_restarts_move_nobody_and_keep_the_hash(site, monkeypatch):
         site.kill(name)
         site.start(name)
     site.finish()
-    undisturbed = run_undisturbed(site, monkeypatch)
+    undisturbed = run_undisturbed(site)
     assert summary(site.run)["model_sha256"] == undisturbed["model_sha256"]
 
 
 @slow
+@side_by_side
 def test_a_round_begins_again_if_the_only_edge_with_devices_is_lost(site):
     """The cloud is restarted too, while an edge is dead and its devices are away."""
     site.configure(
@@ -213,6 +211,7 @@ def test_a_round_begins_again_if_the_only_edge_with_devices_is_lost(site):
 
 
 @slow
+@side_by_side
 def test_a_device_that_alone_cannot_reach_its_edge_stays_away_until_it_can(site):
     site.configure(
         f"{TWO_EDGES}algorithm: {{name: tally-corrected, rounds: 50, edge_steps: 4}}\n"
@@ -233,6 +232,7 @@ def test_a_device_that_alone_cannot_reach_its_edge_stays_away_until_it_can(site)
 
 
 @slow
+@side_by_side
 def test_an_edge_whose_disk_fails_releases_its_devices(site):
     site.configure(
         f"{TWO_EDGES}algorithm: {{rounds: 30, edge_steps: 4}}\n"
@@ -252,6 +252,7 @@ def test_an_edge_whose_disk_fails_releases_its_devices(site):
 
 
 @slow
+@side_by_side
 def test_devices_move_within_their_region(site):
     site.configure(
         """
@@ -286,6 +287,7 @@ def write_own_data(folder, classes_by_device):
 
 
 @slow
+@side_by_side
 def test_the_next_run_has_the_devices_and_classes_of_an_edge_that_is_still_dead(site):
     write_own_data(site.folder, {"a": [0, 1], "b": [1, 2], "c": [3, 4]})
     site.configure(
@@ -319,7 +321,8 @@ edges:
 
 
 @slow
-def test_planned_moves_give_the_same_bits_in_processes_and_in_memory(site, monkeypatch):
+@side_by_side
+def test_planned_moves_give_the_same_bits_in_processes_and_in_memory(site):
     site.configure(
         f"{TWO_EDGES}algorithm: {{name: ef-lion, rounds: 20, edge_steps: 3}}\n"
         "mobility: commuters:choose_edge\nhosts: {pis: [a, b, c]}"
@@ -327,6 +330,6 @@ def test_planned_moves_give_the_same_bits_in_processes_and_in_memory(site, monke
     site.start("cloud", "east", "west", "pis")
     site.finish()
     assert any("away" in line for line in metrics(site.run))
-    in_memory = run_undisturbed(site, monkeypatch)
+    in_memory = run_undisturbed(site)
     assert summary(site.run)["model_sha256"] == in_memory["model_sha256"]
     site.check_replay()

@@ -16,6 +16,7 @@ from pathlib import Path
 from hierfl.config import load_config
 from hierfl.process.ports import PortReservations
 from tests.support.nodes.harness import ENVIRONMENT, command, hierfl, summary
+from tests.support.nodes.warm_runs import make_node_command
 from tests.support.samples import tiny
 from tests.support.waiting.events import LIMIT_S, wait_until
 from tests.truth import commuters
@@ -125,13 +126,14 @@ class Site:
         return cable, f"--set={self.config.tree.key_of(parent)}.address={cable.address}"
 
     def start(self, *names, options=()):
+        make_command = make_node_command if self.config.repeat else command
         for name in names:
             role = self.config.tree.roles.get(name, "device")
             own = "--out=run" if role == "cloud" else f"--name={name}"
             state = () if role == "cloud" else ("--state=state",)
             with (self.folder / f"{name}.log").open("ab") as log:
                 self.running[name] = subprocess.Popen(
-                    command(role, "t.yaml", own, *state, *options),
+                    make_command(role, "t.yaml", own, *state, *options),
                     cwd=self.folder,
                     stdout=log,
                     stderr=log,
