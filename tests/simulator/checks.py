@@ -195,7 +195,9 @@ class Referee:
             if self.federation.schedule.must_replay or not is_excused:
                 raise Violation(f"replay: {errors[0].message}")
         outcome = "replay differs" if errors[0] else "replay agrees"
-        self.replay_outcome = f"{outcome}{' after a warning' * bool(has_warned or errors[0])}"
+        if has_warned or errors[0]:
+            outcome += " after a warning"
+        self.replay_outcome = outcome
 
     # -- bounded progress ------------------------------------------------------------------------
 

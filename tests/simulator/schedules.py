@@ -144,7 +144,8 @@ def _draw_long_schedule(seed: int) -> Schedule:
             faults.append(Fault(kind, draw.choice([node, parent]), lasts_s))
         else:
             node = "cloud" if kind in ("kill", "power cut") and draw.random() < 0.3 else node
-            faults.append(Fault(kind, node, lasts_s, first, delay_s, parent * (kind == "cut")))
+            cut_from = parent if kind == "cut" else ""
+            faults.append(Fault(kind, node, lasts_s, first, delay_s, cut_from))
     return replace(schedule, faults=faults)
 
 
@@ -215,9 +216,8 @@ def _draw_late_schedule(seed: int) -> Schedule:
         kind = draw.choice(["kill", "kill", "power cut", "pause", "cut"])
         lasts_s = draw.choice([0.5, 3, 15, 40])
         delay_s = round(draw.uniform(0, 6), 3)
-        faults.append(
-            Fault(kind, node, lasts_s, draw.randint(1, 3), delay_s, peer * (kind == "cut"))
-        )
+        cut_from = peer if kind == "cut" else ""
+        faults.append(Fault(kind, node, lasts_s, draw.randint(1, 3), delay_s, cut_from))
     delay_s = draw.choice([0.002, 0.1])
     return Schedule(topology, faults, seed, delay_s, is_deployed=True, rounds=5, slow_s=slow_s)
 
