@@ -25,6 +25,8 @@ RARE_SEEDS = {
     9174: "the status must name the devices whose masked statistics are missing",
 }
 
+KNOWN_FAULTS = [*NAMED_SCHEDULES, *map(str, RARE_SEEDS)]
+
 RECOVERY_SEEDS = {
     10_000: "an edge that reboots now and then is not suspended",
     10_001: "a dismissed device takes part again",
@@ -41,7 +43,8 @@ RECOVERY_SEEDS = {
 def simulate(*arguments: str) -> str:
     command = [sys.executable, "-m", "tests.simulator", *arguments]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    failed = [timeline for timeline in done.stdout.split("\n== ") if "\nFAILED " in timeline]
+    assert done.returncode == 0, "\n== ".join(failed) + done.stderr
     return done.stdout
 
 
@@ -49,11 +52,16 @@ def test_a_few_random_schedules() -> None:
     assert "3 schedules" in simulate("0-2")
 
 
+@pytest.fixture(scope="module")
+def random_and_known_timelines() -> str:
+    """The seeds come first, so that those up to 24 run in one process, one after the other."""
+    return simulate("0-25", *KNOWN_FAULTS, "--timelines=all")
+
+
 @pytest.mark.medium
 @pytest.mark.timeout(1800)
-def test_known_faults_and_random_schedules() -> None:
-    known = [*NAMED_SCHEDULES, *map(str, RARE_SEEDS)]
-    assert f"{len(known) + 26} schedules" in simulate(*known, "0-25")
+def test_known_faults_and_random_schedules(random_and_known_timelines: str) -> None:
+    assert f"{len(KNOWN_FAULTS) + 26} schedules" in random_and_known_timelines
 
 
 @pytest.mark.medium
@@ -84,10 +92,10 @@ def test_long_schedules() -> None:
 
 
 @pytest.mark.slow
-def test_a_seed_repeats_exactly_whatever_ran_before() -> None:
-    alone, later = (simulate(seeds, "--timelines=all") for seeds in ("5-12", "0-12"))
-    timelines = alone.rpartition("8 schedules")[0]
-    assert "FAULT" in timelines and timelines in later
+@pytest.mark.timeout(1800)
+def test_a_seed_repeats_exactly_whatever_ran_before(random_and_known_timelines: str) -> None:
+    timelines = simulate("5-12", "--timelines=all").rpartition("8 schedules")[0]
+    assert "FAULT" in timelines and timelines in random_and_known_timelines
 
 
 @pytest.mark.slow
