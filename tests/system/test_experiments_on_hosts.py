@@ -37,9 +37,9 @@ TINY_DATA = {
 
 
 @pytest.fixture
-def lab(tmp_path: Path) -> Iterator[Lab]:
+def lab(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Lab]:
     """The machines; `tmp_path` has their hosts.yaml."""
-    with Lab(tmp_path, [*NODES]) as lab:
+    with Lab(tmp_path, [*NODES], is_warm="cold_start" not in request.keywords) as lab:
         login = {"port": PORT, "identity": str(lab.key), "python": PYTHON}
         hosts = [
             {"name": name, "ssh": f"root@{machine.address}", "nodes": NODES[name], **login}
@@ -175,6 +175,8 @@ class Net(torch.nn.Sequential):
     def forward(self, inputs):
         if self.training and torch.is_grad_enabled() and "INVOCATION_ID" in os.environ:
             time.sleep(0.5)  # as a service, long enough for several readings of the meter
+            while os.path.exists("/run/halt"):
+                time.sleep(0.1)
         return super().forward(inputs)
 """
 PLUG = "cd /var/lib/hierfl; echo >> readings; [ $(($(wc -l < readings) % 3)) != 0 ] && echo 5"
@@ -388,6 +390,7 @@ def test_clean_removes_an_abandoned_run_and_leaves_a_deployment_alone(lab, tmp_p
     assert "hub: nothing to remove" in again and "far: kept /opt/hierfl-trials" in again
 
 
+@pytest.mark.cold_start  # one trial's nodes import their packages within the sandbox
 def test_a_built_in_data_set_reaches_hosts_without_internet(lab, tmp_path) -> None:
     random = np.random.default_rng(1)
     (tmp_path / "sets/mnist").mkdir(parents=True)
@@ -417,6 +420,7 @@ def test_a_sweep_survives_reboots_that_erase_data_beside_a_stopped_deployment(la
     ).check_returncode()
 
     write_own_project(lab, algorithm={"rounds": 1, "edge_steps": 4})
+    (far.root / "run/halt").touch()  # the trial cannot end before the reboot, which empties /run
     sweep = ["sweep", "tree.yaml", "--grid", "seed=1", *HOSTS, "--out", "night"]
     with lab.start_hierfl(*sweep, cwd=tmp_path) as process:
         for machine in lab.machines.values():

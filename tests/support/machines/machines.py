@@ -7,23 +7,31 @@ of it all when it is closed; what a killed test left is removed by the next.
 
 from __future__ import annotations
 
+import atexit
+import functools
 import os
 import re
 import selectors
+import shlex
 import shutil
+import socket
 import subprocess
 import sys
+import tempfile
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import numpy as np
 
+from hierfl.process.fork_server import PROCESS_TITLE_PADDING
+from tests.support.nodes import warm_start
 from tests.support.nodes.harness import ENVIRONMENT, command
 from tests.support.waiting.events import LIMIT_S
 
 ROOT = Path(__file__).parents[3]
 BOOT = Path(__file__).with_name("boot_host.sh")
+COMMAND = Path(__file__).with_name("lab_command.py")
 SSHD = "/usr/sbin/sshd"
 PATIENCE_S = 600
 """Seconds that a command in the lab may take: three machines share this one."""
@@ -67,8 +75,14 @@ DefaultEnvironment=LD_LIBRARY_PATH=/srv/python/lib
 """Where services find the interpreter's own library, rather than one that Debian has installed."""
 
 INTERPRETER = f"/srv/python/bin/{Path(sys.executable).resolve().name}"
+IMAGE_PATH = "/srv/hierfl:/srv/packages"
 IMAGE = f"""#!/bin/sh
-PYTHONPATH=/srv/hierfl:/srv/packages exec {INTERPRETER} "$@"
+export PYTHONPATH={IMAGE_PATH}
+if [ -S /srv/warm/socket ] && [ "$1 $2 $3" = "-P -m hierfl" ]; then
+  shift
+  exec {INTERPRETER} -IS /srv/hierfl/tests/support/machines/lab_node.py "$@"
+fi
+exec {INTERPRETER} "$@"
 """
 VENV = f"""#!/bin/sh
 set -e
@@ -97,11 +111,15 @@ class Lab(ExitStack):
     Args:
         folder: for keys and configurations.
         names: of the machines; the first has the address NET.1, and so on.
+        is_warm: whether hierfl's commands, and the nodes that `PYTHON` runs, are forks of processes
+            that have imported PyTorch; see `lab_parent.py`.
     """
 
-    def __init__(self, folder: Path, names: list[str]) -> None:
+    def __init__(self, folder: Path, names: list[str], *, is_warm: bool = False) -> None:
         super().__init__()
         self.folder = folder
+        self._is_warm = is_warm
+        self._mounts = [f"{_start_lab_parent()}:/srv/warm"] if is_warm else []
         _sweep()
         self._netns = f"hfl{os.getpid()}-lab"
         try:
@@ -138,12 +156,18 @@ class Lab(ExitStack):
         folder = self.folder / f"{name}-new"
         folder.mkdir()
         admitted = self.key.with_suffix(".pub").read_text()
-        new = Machine(name, old.address, f"hfl{os.getpid()}-{name}", folder, admitted)
+        netns = f"hfl{os.getpid()}-{name}"
+        new = Machine(name, old.address, netns, folder, admitted, self._mounts)
         self.callback(new.end)
         self.machines[name] = new
         self._accept_host_key(new)
         new.wait("systemctl", "is-active", "--quiet", "lab-sshd")
         return new
+
+    def _build_command(self, *arguments: str) -> list[str]:
+        if self._is_warm:
+            return [str(warm_start.shell_python), str(COMMAND), self._netns, *arguments]
+        return ["ip", "netns", "exec", self._netns, *command(*arguments)]
 
     def type_hierfl(self, *arguments: str, cwd: Path, answers: dict[str, str]) -> tuple[int, str]:
         """Run hierfl on a terminal in the lab; return its exit code and all that was shown.
@@ -152,7 +176,7 @@ class Lab(ExitStack):
         """
         user, terminal = os.openpty()
         process = subprocess.Popen(
-            ["ip", "netns", "exec", self._netns, *command(*arguments)],
+            self._build_command(*arguments),
             stdin=terminal,
             stdout=terminal,
             stderr=terminal,
@@ -182,7 +206,7 @@ class Lab(ExitStack):
     def hierfl(self, *arguments: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
         """Run hierfl in the lab."""
         return subprocess.run(
-            ["ip", "netns", "exec", self._netns, *command(*arguments)],
+            self._build_command(*arguments),
             capture_output=True,
             text=True,
             timeout=PATIENCE_S,
@@ -194,7 +218,7 @@ class Lab(ExitStack):
     def start_hierfl(self, *arguments: str, cwd: Path) -> subprocess.Popen[str]:
         """Start hierfl in the lab; its standard output has its errors too."""
         return subprocess.Popen(
-            ["ip", "netns", "exec", self._netns, *command(*arguments)],
+            self._build_command(*arguments),
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -242,7 +266,8 @@ class Lab(ExitStack):
             _ip("-n", netns, "link", "set", link, "up")
         folder = self.folder / name
         folder.mkdir()
-        machine = Machine(name, address, netns, folder, self.key.with_suffix(".pub").read_text())
+        admitted = self.key.with_suffix(".pub").read_text()
+        machine = Machine(name, address, netns, folder, admitted, self._mounts)
         self.callback(machine.end)
         return machine
 
@@ -261,21 +286,16 @@ class Machine:
         root: its root folder, as seen from here.
     """
 
-    def __init__(self, name: str, address: str, netns: str, folder: Path, admitted: str) -> None:
+    def __init__(
+        self, name: str, address: str, netns: str, folder: Path, admitted: str, mounts: list[str]
+    ) -> None:
         self.name, self.address = name, address
         seed, mount = folder / "seed", folder / "mount"
         mount.mkdir()
         self._seed(seed, admitted)
         self.host_key = (seed / "etc/lab/host_key.pub").read_text()
         self._cgroup = _cgroups() / netns
-        seen = [f"{sys.base_prefix}:/srv/python", f"{ROOT}:/srv/hierfl"]
-        packages = Path(np.__file__).parents[1]
-        if packages.is_relative_to(sys.base_prefix):
-            # conda's PyTorch has relative links to libraries outside the folder of packages.
-            (seed / "srv").mkdir()
-            (seed / "srv/packages").symlink_to("python" / packages.relative_to(sys.base_prefix))
-        else:
-            seen.append(f"{packages}:/srv/packages")
+        seen = [*_share_python(seed), *mounts]
         namespaces = ["unshare", "-m", "-p", "-f", "-i", "-u", "-C", "--kill-child"]
         boot = [*namespaces, str(BOOT), str(mount), str(seed), name, *seen]
         # Into its control group first, so that this is the root of the new ones.
@@ -403,6 +423,55 @@ class Machine:
         self._disk.wait(LIMIT_S)
         self.switch_off()
         self._log.close()
+
+
+def _share_python(seed: Path) -> list[str]:
+    """Return the mounts, as FROM:TO, that put Python, its packages and hierfl into /srv."""
+    mounts = [f"{sys.base_prefix}:/srv/python", f"{ROOT}:/srv/hierfl"]
+    packages = Path(np.__file__).parents[1]
+    (seed / "srv").mkdir()
+    if packages.is_relative_to(sys.base_prefix):
+        # conda's PyTorch has relative links to libraries outside the folder of packages.
+        (seed / "srv/packages").symlink_to("python" / packages.relative_to(sys.base_prefix))
+    else:
+        mounts.append(f"{packages}:/srv/packages")
+    return mounts
+
+
+@functools.cache
+def _start_lab_parent() -> Path:
+    """Start `lab_parent.py` for the rest of this process; return the folder of its socket."""
+    stack = ExitStack()
+    atexit.register(stack.close)
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    # It must find its modules at the same paths as its forks on the machines do.
+    steps = []
+    for mount in _share_python(folder):
+        source, target = mount.rsplit(":", 1)
+        steps.append(["mount", "--mkdir", "--rbind", source, f"{folder}{target}"])
+    steps.append(["mount", "--rbind", f"{folder}/srv", "/srv"])
+    script = " && ".join([*map(shlex.join, steps), 'exec "$@"'])
+    environment = {
+        "PATH": os.environ["PATH"],
+        "PYTHONPATH": IMAGE_PATH,
+        "LD_LIBRARY_PATH": "/srv/python/lib",
+        "FLWR_TELEMETRY_ENABLED": "0",
+    }
+    (folder / "warm").mkdir()
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind(f"{folder}/warm/socket")
+        listener.listen(64)
+        (folder / "warm/socket").chmod(0o666)  # the nodes have a user of their own
+        program = [INTERPRETER, "-P", "-m", "tests.support.machines.lab_parent"]
+        arguments = [PROCESS_TITLE_PADDING, str(listener.fileno()), _cgroups(), CPU_CGROUPS]
+        parent = subprocess.Popen(
+            ["unshare", "-m", "sh", "-c", script, "sh", *program, *arguments],
+            stdin=subprocess.PIPE,
+            env=environment,
+            pass_fds=[listener.fileno()],
+        )
+    stack.enter_context(parent)
+    return folder / "warm"
 
 
 def _sweep() -> None:
