@@ -87,13 +87,22 @@ def test_an_error_in_a_node_is_the_launchers_error_with_its_exit_code(tmp_path: 
     assert not nodes(tmp_path / "run")
 
 
-@pytest.mark.slow  # it is waited for, for a minute
+IMPATIENT_TASK = """
+from hierfl.learning.training.tasks import Classification
+from hierfl.link.bind import wait_for_address
+
+wait_for_address.__defaults__ = (2.0, *wait_for_address.__defaults__[1:])
+"""
+"""The usual task, whose import makes a node wait 2 s for its address instead of a minute."""
+
+
+@pytest.mark.slow
 def test_an_address_in_use_is_named(tmp_path: Path) -> None:
+    (tmp_path / "impatient.py").write_text(IMPATIENT_TASK)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        done = hierfl(
-            "run", *TINY, "--set", f"cloud.address={address}", "--out", str(tmp_path / "run")
-        )
+        sets = ["--set", f"cloud.address={address}", "--set", "task=impatient:Classification"]
+        done = hierfl("run", *TINY, *sets, "--out", str(tmp_path / "run"), cwd=tmp_path)
     assert done.returncode == 1, done.stderr  # it may be free in a moment
     assert address in done.stderr and "Traceback" not in done.stderr
     assert not nodes(tmp_path / "run")
