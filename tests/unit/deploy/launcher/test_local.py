@@ -117,7 +117,7 @@ def test_no_node_outlives_an_exception_in_the_launcher(federation: Launch) -> No
 
 @pytest.mark.slow
 def test_a_dead_node_is_started_again(federation: Launch) -> None:
-    run = federation("restart=always").up()
+    run = federation("restart=always", "name=hasty").up()
     for _ in range(2):
         before = run.nodes["east-1"]
         os.kill(before.pid, signal.SIGKILL)
