@@ -10,9 +10,10 @@ import sys
 import threading
 import tomllib
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
+from hierfl.deploy.flower.programs import get_wrapper_folder
 from hierfl.process.ports import is_port_listening
 from tests.support.nodes.harness import ENVIRONMENT, hierfl, started, summary
 from tests.support.waiting.events import wait_gone
@@ -20,6 +21,9 @@ from tests.support.waiting.events import wait_gone
 PROGRAMS = Path(sys.executable).parent
 ENGINE_PATH = os.pathsep.join(
     [ENVIRONMENT["PYTHONPATH"], str(Path(__file__).with_name("frozen_heap"))]
+)
+HURRIED_PATH = os.pathsep.join(
+    [ENVIRONMENT["PYTHONPATH"], str(Path(__file__).with_name("hurried_flower"))]
 )
 LIMIT_S = 200
 NODES = ["--set", "edges.0.devices=2", "--set", "edges.1.devices=1"]
@@ -102,7 +106,7 @@ class Engine:
     def flwr(self, *arguments: str) -> str:
         """Return what another Flower command prints."""
         done = subprocess.run(
-            [PROGRAMS / "flwr", *arguments],
+            [get_wrapper_folder(self.home) / "flwr", *arguments],  # forks, and saves a second
             capture_output=True,
             text=True,
             timeout=LIMIT_S,
@@ -129,10 +133,10 @@ class Engine:
 
 
 @contextmanager
-def engine(home: Path, *sets: str) -> Iterator[Engine]:
+def engine(home: Path, *sets: str, python_path: str = ENGINE_PATH) -> Iterator[Engine]:
     """Bring it up; within the block it is there, afterwards it is seen to be gone."""
     arguments = ["flower", "up", "local", *NODES, *sets, "--home", str(home)]
-    with started(*arguments, PYTHONPATH=ENGINE_PATH) as up:
+    with started(*arguments, PYTHONPATH=python_path) as up:
         here = Engine(home, up)
         yield here
         left = here.processes()
@@ -143,6 +147,11 @@ def engine(home: Path, *sets: str) -> Iterator[Engine]:
         assert up.wait(LIMIT_S) == 130
         wait_gone(list(left))
         assert hierfl("down", "--home", str(home)).returncode == 2
+
+
+def hurried_engine(home: Path, *sets: str) -> AbstractContextManager[Engine]:
+    """Bring it up with the shorter pauses of `hurried_flower`; not for benchmarks."""
+    return engine(home, *sets, python_path=HURRIED_PATH)
 
 
 def seen(process: subprocess.Popen[str], text: str) -> str:
