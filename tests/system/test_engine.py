@@ -20,12 +20,13 @@ from hierfl.deploy.flower.up import add_connections
 from hierfl.process.ports import PortReservations
 from tests.support.apps.flower_apps import EMPTY, write_app
 from tests.support.flower.engine import (
+    HURRIED_PATH,
     LIMIT_S,
     NODES,
     PROGRAMS,
     TINY,
     Engine,
-    engine,
+    hurried_engine,
     in_memory,
     seen,
 )
@@ -34,6 +35,8 @@ from tests.support.nodes.harness import hierfl, metrics, started, summary
 from tests.support.waiting.events import line_with, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+
+DEVICES = ("east-0", "east-1", "west-0")
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +53,7 @@ def test_one_flwr_run_trains_the_whole_tree_over_tls(direct: str, tmp_path: Path
     assert hierfl("certs", str(topology), "--out", str(certs)).returncode == 0
     out = tmp_path / "run"
     secure = ["--set", f"security.certs={certs}"]
-    with collector() as (url, requests), engine(tmp_path / "home", *secure) as here:
+    with collector() as (url, requests), hurried_engine(tmp_path / "home", *secure) as here:
         asked = {"out": str(out), "certs": str(certs), "metrics.otlp": url}
         with here.run(**TINY, **asked) as run:
             seen(run, "round 4/4")
@@ -68,80 +71,12 @@ def test_a_tree_with_a_region_has_the_bits_of_the_direct_run(tmp_path: Path) -> 
     inner = "edges: [{name: east, devices: 1}, {name: west, devices: 1}]"
     tree = f"edges=[{{name: north, rounds: 2, {inner}}}, {{name: south, devices: 1}}]"
     expected = in_memory(TINY, tmp_path / "memory", "--set", tree)
-    with engine(tmp_path / "home", "--set", tree) as here:
+    with hurried_engine(tmp_path / "home", "--set", tree) as here:
         with here.run(**TINY, out=str(tmp_path / "run")) as run:
             seen(run, "model " + expected)
             run.wait(LIMIT_S)
         for superlink in ("cloud", "north", "east", "west", "south"):
             assert here.status(superlink) == ["finished:completed"]
-
-
-OWN = """
-from torch.nn import functional
-from helpers_13 import smoothing
-import hierfl
-
-class Smooth(hierfl.Classification):
-    def loss(self, model, batch):
-        inputs, labels = batch
-        return functional.cross_entropy(model(inputs), labels, label_smoothing=smoothing)
-"""
-
-
-def app_with(folder: Path, files: Mapping[str, str]) -> Path:
-    """Return the folder of an app that is hierfl's, with modules of one's own."""
-    app = write_own_app(folder)
-    for name, text in files.items():
-        (app / name).write_text(text)
-    return app
-
-
-@pytest.mark.slow
-def test_own_code_travels_with_the_app(tmp_path: Path) -> None:
-    """The modules are in the app's folder alone; Flower ships it to all nodes."""
-    out = tmp_path / "run"
-    app = app_with(tmp_path, {"smooth_13.py": OWN, "helpers_13.py": "smoothing = 0.2"})
-    config = {key: value for key, value in TINY.items() if key != "data.dataset"}
-    config |= {"task": "smooth_13:Smooth", "data.dataset": "digits"}
-    sets = [part for k, v in config.items() if k != "devices" for part in ("--set", f"{k}={v}")]
-    memory = ["--set", "runtime=memory", "--out", str(tmp_path / "memory")]
-    done = hierfl("run", *NODES, *sets, *memory, cwd=app)
-    assert done.returncode == 0, done.stderr
-    expected = str(summary(tmp_path / "memory")["model_sha256"])
-    with engine(tmp_path / "home") as here:
-        here.app = app
-        with here.run(**config, out=str(out)) as run:
-            seen(run, "model " + expected)
-            run.wait(LIMIT_S)
-
-
-@pytest.mark.slow
-def test_a_warm_start_with_a_part_of_the_devices_has_the_same_bits(tmp_path: Path) -> None:
-    first = tmp_path / "first"
-    in_memory(TINY, first)
-    again = TINY | {
-        "algorithm.name": "ef-lion",
-        "algorithm.participation": 0.5,
-        "start_from": str(first / "model.safetensors"),
-    }
-    memory = in_memory(again, tmp_path / "memory")
-    with engine(tmp_path / "home") as here:
-        with here.run(**again, out=str(tmp_path / "run")) as run:
-            seen(run, "model " + memory)
-            run.wait(LIMIT_S)
-        wait_until(lambda: "running" not in here.status("east") + here.status("west"))
-
-
-@pytest.mark.slow
-def test_the_clouds_error_names_what_is_missing(tmp_path: Path) -> None:
-    with engine(tmp_path / "home") as here:
-        with here.run(**TINY | {"devices": 4}, wait=60.0, out=str(tmp_path / "a")) as run:
-            seen(run, "only 3 of 4 devices are attached: east 2, west 1")
-            seen(run, "or set a smaller `devices` in the run config")
-        with here.run(**TINY | {"algorithm.lr": -1.0}, out=str(tmp_path / "b")) as run:
-            seen(run, "algorithm.lr: ")
-        with here.run(**TINY | {"data.dataset": "tests.support.samples.tiny:gone"}) as run:
-            seen(run, "has no attribute 'gone'")
 
 
 @pytest.mark.slow
@@ -167,59 +102,11 @@ def test_a_bundle_over_flowers_limit_is_refused_before_anything_runs(tmp_path: P
 
 
 @pytest.mark.slow
-def test_two_nodes_of_one_name_are_refused(tmp_path: Path) -> None:
-    with engine(tmp_path / "home", "--set", "edges.1.devices=[west-0]") as here:
-        more = [
-            "flower",
-            "up",
-            "device",
-            "--name",
-            "east-0",
-            "--edge",
-            here.address_of("east"),
-            "--home",
-            str(tmp_path / "more"),
-        ]
-        with started(*more):
-            wait_until(
-                lambda: (
-                    len(
-                        json.loads(here.flwr("supernode", "list", "east", "--format", "json"))[
-                            "nodes"
-                        ]
-                    )
-                    == 3
-                )
-            )
-            with here.run(**TINY, wait=150.0) as run:
-                seen(run, "there are two nodes with the name east-0")
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_without_a_port_of_our_own_the_bits_are_the_same(tmp_path: Path) -> None:
-    short = TINY | {"algorithm.edge_steps": 2, "algorithm.rounds": 2}
-    memory = in_memory(short, tmp_path / "memory")
-    with engine(tmp_path / "home") as here:
-        with here.run(**short, link="flower", out=str(tmp_path / "run")) as run:
-            warning = seen(run, "link = flower: ")
-            figures = re.search(
-                r"about 11 messages .* at least (\S+) s each, (\d+):(\d\d):(\d\d) in total", warning
-            )
-            assert figures is not None, warning
-            round_s, *clock = map(float, figures.groups())
-            assert round_s > 1
-            assert np.dot(clock, [3600, 60, 1]) == pytest.approx(11 * round_s, abs=2)
-            seen(run, "model " + memory)
-            run.wait(LIMIT_S)
-        wait_until(lambda: "running" not in here.status("east") + here.status("west"))
-
-
-@pytest.mark.slow
 def test_a_tree_of_machines_that_are_brought_up_one_by_one(tmp_path: Path) -> None:
     """The commands for four machines, on one; the SuperNodes are known by registered keys.
 
     One of them is started by hand, without a name: it has the one under which it is registered.
+    Flower is not hurried here: it runs exactly as at a user's.
     """
     certs, topology = tmp_path / "certs", tmp_path / "tree.yaml"
     topology.write_text("edges:\n- {name: east, devices: 2}\n")
@@ -296,6 +183,100 @@ def supernode(
         process.wait()
 
 
+# -- runs on one engine, which polls until the file ends -------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def shared_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    """The devices' own data, for the runs that have any, are in `data/NAME` beside its home."""
+    folder = tmp_path_factory.mktemp("shared")
+    for name in DEVICES:
+        (folder / "data" / name).mkdir(parents=True)
+    with hurried_engine(folder / "home", "--set", f"data.root={folder}/data/{{name}}") as here:
+        yield here
+
+
+@pytest.fixture
+def here(shared_engine: Engine) -> Engine:
+    """The shared engine, with hierfl's app whichever app the former test has run."""
+    return Engine(shared_engine.home, None)
+
+
+OWN = """
+from torch.nn import functional
+from helpers_13 import smoothing
+import hierfl
+
+class Smooth(hierfl.Classification):
+    def loss(self, model, batch):
+        inputs, labels = batch
+        return functional.cross_entropy(model(inputs), labels, label_smoothing=smoothing)
+"""
+
+
+def app_with(folder: Path, files: Mapping[str, str]) -> Path:
+    """Return the folder of an app that is hierfl's, with modules of one's own."""
+    app = write_own_app(folder)
+    for name, text in files.items():
+        (app / name).write_text(text)
+    return app
+
+
+@pytest.mark.slow
+def test_own_code_travels_with_the_app(here: Engine, tmp_path: Path) -> None:
+    """The modules are in the app's folder alone; Flower ships it to all nodes."""
+    out = tmp_path / "run"
+    app = app_with(tmp_path, {"smooth_13.py": OWN, "helpers_13.py": "smoothing = 0.2"})
+    config = {key: value for key, value in TINY.items() if key != "data.dataset"}
+    config |= {"task": "smooth_13:Smooth", "data.dataset": "digits"}
+    sets = [part for k, v in config.items() if k != "devices" for part in ("--set", f"{k}={v}")]
+    memory = ["--set", "runtime=memory", "--out", str(tmp_path / "memory")]
+    done = hierfl("run", *NODES, *sets, *memory, cwd=app)
+    assert done.returncode == 0, done.stderr
+    expected = str(summary(tmp_path / "memory")["model_sha256"])
+    here.app = app
+    with here.run(**config, out=str(out)) as run:
+        seen(run, "model " + expected)
+        run.wait(LIMIT_S)
+
+
+@pytest.mark.slow
+def test_a_warm_start_with_a_part_of_the_devices_has_the_same_bits(
+    here: Engine, tmp_path: Path
+) -> None:
+    first = tmp_path / "first"
+    in_memory(TINY, first)
+    again = TINY | {
+        "algorithm.name": "ef-lion",
+        "algorithm.participation": 0.5,
+        "start_from": str(first / "model.safetensors"),
+    }
+    memory = in_memory(again, tmp_path / "memory")
+    with here.run(**again, out=str(tmp_path / "run")) as run:
+        seen(run, "model " + memory)
+        run.wait(LIMIT_S)
+    wait_until(lambda: "running" not in here.status("east") + here.status("west"))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_without_a_port_of_our_own_the_bits_are_the_same(here: Engine, tmp_path: Path) -> None:
+    short = TINY | {"algorithm.edge_steps": 2, "algorithm.rounds": 2}
+    memory = in_memory(short, tmp_path / "memory")
+    with here.run(**short, link="flower", out=str(tmp_path / "run")) as run:
+        warning = seen(run, "link = flower: ")
+        figures = re.search(
+            r"about 11 messages .* at least (\S+) s each, (\d+):(\d\d):(\d\d) in total", warning
+        )
+        assert figures is not None, warning
+        round_s, *clock = map(float, figures.groups())
+        assert round_s > 1
+        assert np.dot(clock, [3600, 60, 1]) == pytest.approx(11 * round_s, abs=2)
+        seen(run, "model " + memory)
+        run.wait(LIMIT_S)
+    wait_until(lambda: "running" not in here.status("east") + here.status("west"))
+
+
 OWN_DATA = {
     "task": "own_18:Line",
     "model": "linear",
@@ -311,11 +292,12 @@ OWN_DATA = {
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("link", ["stream", "flower"])
-def test_devices_with_data_of_their_own_enrol_and_train(link: str, tmp_path: Path) -> None:
+def test_devices_with_data_of_their_own_enrol_and_train(
+    link: str, here: Engine, tmp_path: Path
+) -> None:
     """Each SuperNode's node config names its folder; the task travels with the app."""
-    data, out = tmp_path / "data", tmp_path / "run"
-    for number, name in enumerate(("east-0", "east-1", "west-0")):
-        (data / name).mkdir(parents=True)
+    data, out = here.home.with_name("data"), tmp_path / "run"
+    for number, name in enumerate(DEVICES):
         rows = [f"{x},{number + 2 * x}" for x in range(10 + number)]
         (data / name / "rows.csv").write_text("\n".join(["x,y", *rows]))
     app = app_with(tmp_path, {"own_18.py": "import hierfl\nclass Line(hierfl.Regression): pass\n"})
@@ -325,9 +307,40 @@ def test_devices_with_data_of_their_own_enrol_and_train(link: str, tmp_path: Pat
     done = hierfl("run", *NODES, *sets, *root, *memory, cwd=app)
     assert done.returncode == 0, done.stderr
     expected = summary(tmp_path / "memory")
-    with engine(tmp_path / "home", *root) as here:
-        here.app = app
-        with here.run(**OWN_DATA, devices=3, link=link, out=str(out)) as run:
-            seen(run, "model " + expected["model_sha256"])
-            run.wait(LIMIT_S)
+    here.app = app
+    with here.run(**OWN_DATA, devices=3, link=link, out=str(out)) as run:
+        seen(run, "model " + expected["model_sha256"])
+        run.wait(LIMIT_S)
     assert summary(out)["mae"] == expected["mae"]
+
+
+@pytest.mark.slow
+def test_the_clouds_error_names_what_is_missing(here: Engine, tmp_path: Path) -> None:
+    with here.run(**TINY | {"devices": 4}, wait=60.0, out=str(tmp_path / "a")) as run:
+        seen(run, "only 3 of 4 devices are attached: east 2, west 1")
+        seen(run, "or set a smaller `devices` in the run config")
+    with here.run(**TINY | {"algorithm.lr": -1.0}, out=str(tmp_path / "b")) as run:
+        seen(run, "algorithm.lr: ")
+    with here.run(**TINY | {"data.dataset": "tests.support.samples.tiny:gone"}) as run:
+        seen(run, "has no attribute 'gone'")
+
+
+@pytest.mark.slow
+def test_two_nodes_of_one_name_are_refused(here: Engine, tmp_path: Path) -> None:
+    """It comes last, since the SuperLink lists the second east-0 for another minute."""
+    more = [
+        "flower",
+        "up",
+        "device",
+        "--name",
+        "east-0",
+        "--edge",
+        here.address_of("east"),
+        "--home",
+        str(tmp_path / "more"),
+    ]
+    with started(*more, PYTHONPATH=HURRIED_PATH):
+        listing = ["supernode", "list", "east", "--format", "json"]
+        wait_until(lambda: len(json.loads(here.flwr(*listing))["nodes"]) == 3)
+        with here.run(**TINY, wait=150.0) as run:
+            seen(run, "there are two nodes with the name east-0")
