@@ -6,16 +6,22 @@ import io
 import re
 import shutil
 import subprocess
+from collections.abc import Iterator
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pytest
 import yaml
 
-from benchmarks.common.capture import capture_packets, count_port_bytes
+from benchmarks.common import capture
+from benchmarks.common.capture import capture_packets, count_port_bytes, enter_network_namespace
 from hierfl import run
 from hierfl.preflight.describe import print_config_summary
+from tests.support.nodes import warm_start
 from tests.support.nodes.harness import hierfl, summary
+from tests.support.nodes.warm_parent import start_warm_parent
 from tests.support.suite.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
 
 
@@ -42,6 +48,20 @@ CASES = {
         "edges": [{"name": "north", "address": "127.0.0.1:4702", "edges": [EDGE]}],
     },
 }
+
+
+@pytest.fixture(scope="module")
+def warm_folder() -> Iterator[Path]:
+    """One network for all cases, with a warm parent of its own: a fork stays in its parent's."""
+    with enter_network_namespace(), start_warm_parent() as folder:
+        yield folder
+
+
+@pytest.fixture(autouse=True)
+def use_shared_network(warm_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    connect = partial(warm_start.open_connection, str(warm_folder / "socket"))
+    monkeypatch.setattr(warm_start, "connect_to_parent", connect)
+    monkeypatch.setattr(capture, "enter_network_namespace", nullcontext)
 
 
 def write_project(keys: dict, has_tls: bool) -> None:
