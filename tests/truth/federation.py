@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -32,7 +32,7 @@ from hierfl.runs.repeated import NextRun
 from tests.support.nodes.harness import nodes
 from tests.support.waiting.events import wait_until
 from tests.truth import commuters, dealer, toy_encoder
-from tests.truth.features import FEATURES, build_edges, is_masked, nest_keys
+from tests.truth.features import FEATURES, build_edges, is_masked, list_clusters, nest_keys
 from tests.truth.problems import SHARED, Problem
 
 BASE_KEYS = {
@@ -261,6 +261,18 @@ class _OnRound(View):
             action()
 
 
+@contextmanager
+def _suspend_node(out: Path, name: str) -> Iterator[None]:
+    """Stop the process of a node of the run in `out` until the block ends."""
+    pid = next(pid for pid, text in nodes(out).items() if f"--name {name} " in f"{text} ")
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGCONT)
+
+
 def _run_processes(config: Config, out: Path, problem: Problem, launchers: Launchers) -> None:
     """Run the nodes as processes; the cloud is killed and the run resumed if the case says so."""
     manager = launchers.for_runs
@@ -272,19 +284,23 @@ def _run_processes(config: Config, out: Path, problem: Problem, launchers: Launc
     def kill_cloud() -> None:
         find_process("cloud").handle.kill()
 
+    def wait_for_devices_at_house(names: Sequence[str]) -> None:
+        log = out / "logs" / "house.log"
+        wait_until(lambda: all(f"{name} connected" in log.read_text() for name in names))
+
     def kill_second_edge() -> None:
-        if problem.case["failover"] == "on":
+        if problem.case["failover"] == "off":
+            return
+        # With a quorum, this short run would otherwise end before the devices give up their edge.
+        with _suspend_node(out, "cloud"):
             find_process("shed").handle.kill()
+            wait_for_devices_at_house(list_clusters(problem.case)["shed"])
 
     def start_late_device() -> None:
         other = find_process(problem.devices[0])
         late = problem.devices[-1]
-        pid = next(
-            pid for pid, text in nodes(out).items() if f"--name {problem.devices[0]} " in text
-        )
-        os.kill(pid, signal.SIGSTOP)  # the run waits for this device meanwhile
-        kill_second_edge()
-        try:
+        with _suspend_node(out, problem.devices[0]):  # the run waits for this device meanwhile
+            kill_second_edge()
             arguments = [
                 late if word == problem.devices[0] else word for word in other.command.arguments
             ]
@@ -292,10 +308,7 @@ def _run_processes(config: Config, out: Path, problem: Problem, launchers: Launc
                 arguments.remove("--launched")
             log = out / "logs" / f"{late}.log"
             late_manager.start(replace(other.command, name=late, arguments=arguments, log=log))
-            wait_until(lambda: f"{late} connected" in (out / "logs" / "house.log").read_text())
-        finally:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGCONT)
+            wait_for_devices_at_house([late])
 
     def launch(resume: bool, action: Any) -> None:
         with claim_run_folder(config, out, resume=resume, nodes=config.tree.roles):
