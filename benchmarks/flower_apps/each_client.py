@@ -33,6 +33,8 @@ SCRIPTS = Path(__file__).with_name("each_client_scripts.py")
 
 WAYS = {"flower": [], "each-client": ["--each-client"], "one-bit": ["--each-client", "--one-bit"]}
 
+BYTES_BY_UNIT = {"B": 1, "kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
+
 
 class Processes(ExitStack):
     """Named processes, whose output goes to the files NAME.out and NAME.log of `folder`."""
@@ -89,6 +91,26 @@ def read_cpu_seconds(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+def parse_bytes(text: str) -> float:
+    """Return the bytes of a size in hierfl's log, such as `10.4 kB`."""
+    number, unit = text.split()
+    return float(number) * BYTES_BY_UNIT[unit]
+
+
+def describe_site_links(log: str) -> str:
+    """Return the bytes between the top edge and all sites, from the top edge's log.
+
+    The log rounds each link's bytes, so the sums have about three digits.
+
+    >>> describe_site_links("the link to edge-1 at h carried 2.3 MB (300 kB down, 2.0 MB up)")
+    '0.3 MB to the sites, 2.0 MB from them'
+    """
+    links = re.findall(r"the link to edge\S* at \S+ carried .*? \((.+?) down, (.+?) up\)", log)
+    assert links, f"the top edge names no link to a site:\n{log}"
+    down, up = (sum(map(parse_bytes, sizes)) / 1e6 for sizes in zip(*links, strict=True))
+    return f"{down:,.1f} MB to the sites, {up:,.1f} MB from them"
+
+
 def measure_way(options: list[str], chosen: argparse.Namespace) -> str:
     """Run one federation, with edges if there are options for them; return its line."""
     edge: list[object] = ["-m", "hierfl", "flower", "edge", "--listen"]
@@ -112,8 +134,7 @@ def measure_way(options: list[str], chosen: argparse.Namespace) -> str:
         line = f"round {seconds:.2f} s (CPU: {cpu}), server {peaks['server']} MB"
         if not options:
             return line
-        log = (processes.folder / "top.log").read_text()
-        (traffic,) = re.findall(r"over; this edge (.*), without", log)
+        traffic = describe_site_links((processes.folder / "top.log").read_text())
         return f"{line}, top edge {peaks['top']} MB, a site's edge {peaks['site-0']} MB; {traffic}"
 
 
