@@ -132,14 +132,15 @@ def execute_child(process: subprocess.Popen, *options) -> None:
         and gid is gids is uid is None
         and umask == process_group == -1
     )
-    if connect_to_parent and is_plain and (arguments := find_module_arguments(command)):
+    folder = folder or "."
+    if connect_to_parent and is_plain and (arguments := find_fork_arguments(command, folder)):
         with _adopt_orphans(), connect_to_parent() as connection:
             pid = request_fork(
                 connection,
                 arguments,
                 os.environ if environment is None else environment,
                 [at if fd == -1 else fd for at, fd in enumerate((stdin, stdout, stderr))],
-                folder or ".",
+                folder,
                 has_own_session=has_own_session,
                 is_adopted=True,
             )
@@ -151,8 +152,11 @@ def execute_child(process: subprocess.Popen, *options) -> None:
     _execute_new_child(process, *options)
 
 
-def find_module_arguments(command: object) -> list[str]:
-    """Return the module and arguments of hierfl's command or fork server; else an empty list."""
+def find_fork_arguments(command: object, folder: str | Path) -> list[str]:
+    """Return what a fork would run for a command in a folder; an empty list if none can.
+
+    A fork runs hierfl's command, its fork server, or a script that imports hierfl.
+    """
     match [*map(os.fsdecode, command)] if isinstance(command, list | tuple) else []:
         case [program, *others] if program == str(INSTALLED_COMMAND):
             return ["hierfl", *others]
@@ -160,6 +164,8 @@ def find_module_arguments(command: object) -> list[str]:
             return ["hierfl", *others]
         case [sys.executable, "-P", "-c", code, *_] if FORK_SERVER_MODULE in code:
             return [FORK_SERVER_MODULE]
+        case [sys.executable, script, *others] if is_script_of_hierfl(os.path.join(folder, script)):
+            return [script, *others]
     return []
 
 
