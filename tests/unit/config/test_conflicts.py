@@ -18,6 +18,7 @@ from hierfl.config.conflicts import (
     ALL_CONFLICTS,
     ConflictError,
     describe_mode_remedy,
+    find_conflicts,
     list_runtime_modes,
 )
 from hierfl.config.conflicts_page import build_conflicts_page
@@ -305,10 +306,24 @@ def resolve_once(config):
     return resolved_by_json[key]
 
 
+def remember_last_search(monkeypatch):
+    """Search a setup once: a check, its error and the remedy each ask for the same conflicts."""
+    last_setup = last_rows = None
+
+    def find_once(setup):
+        nonlocal last_setup, last_rows
+        if setup is not last_setup:
+            last_setup, last_rows = setup, find_conflicts(setup)
+        return [*last_rows]
+
+    monkeypatch.setattr("hierfl.config.conflicts.find_conflicts", find_once)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("row", ALL_CONFLICTS[1:], ids=name_row)
 def test_one_set_of_changes_resolves_any_two_conflicts_of_keys(row, monkeypatch):
     monkeypatch.setattr(read, "parse_yaml", lambda *args: deepcopy(parse_once(*args)))
+    remember_last_search(monkeypatch)
     resolved = 0
     unresolved = []
     for other in ALL_CONFLICTS[: ALL_CONFLICTS.index(row)]:
