@@ -16,6 +16,7 @@ LATER_ROWS = 600
 """The rows after them: as many as a run holds out, so that both have the same sampling error."""
 
 ROWS = np.arange(PAST_ROWS + LATER_ROWS)
+TIMES = (np.datetime64("2025-03-01T00:00:00") + 60 * ROWS).astype(str)
 DEVICES = ("pi-1", "pi-2", "pi-3")
 WINDOW = 10
 
@@ -124,7 +125,7 @@ class Scenario:
         """Return the past of a device, followed by one of its futures."""
         log = self.generate(LogNoise(seed, DEVICES.index(device), future))
         if self.has_times:
-            log["time"] = (np.datetime64("2025-03-01T00:00:00") + 60 * ROWS).astype(str)
+            log["time"] = TIMES
         return log
 
 

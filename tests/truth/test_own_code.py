@@ -21,7 +21,10 @@ from tests.support.suite.expected_warnings import (
     expect_warnings,
 )
 from tests.truth import own_code
+from tests.truth.brief_adaptation import shorten_rate_trials
 from tests.truth.own_code import COMBINATIONS, REFUSALS, ROWS, SCALED_BYTES, SCALED_TARGETS
+
+pytestmark = pytest.mark.usefixtures("sources_parsed_once")
 
 MODULE = own_code.__name__
 DEVICES = ["a", "b"]
@@ -146,7 +149,8 @@ def test_validate_says_what_the_summary_says(name, tmp_path):
 @ALLOW_WARNINGS_OF_ROWS
 @ALLOW_DETECTOR_INDEXING
 @allow_warnings(UNCOVERED_CLASS)
-def test_devices_hold_out_samples_and_adapt(name, tmp_path):
+def test_devices_hold_out_samples_and_adapt(name, tmp_path, monkeypatch):
+    shorten_rate_trials(monkeypatch)
     run = train(tmp_path, name, is_own=True, data={"validation": 0.3}, adapt={"steps": 4})
     assert math.isfinite(run.summary["loss"])
     assert run.summary["adaptation"]["devices"] == len(DEVICES)

@@ -32,6 +32,8 @@ from tests.truth.own_state import (
     train,
 )
 
+pytestmark = pytest.mark.usefixtures("sources_parsed_once")
+
 
 @pytest.mark.some(2)
 @pytest.mark.parametrize("is_own", [False, True])

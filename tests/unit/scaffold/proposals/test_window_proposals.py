@@ -13,6 +13,7 @@ from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError
 from hierfl.learning.inference import predict_tables
 from hierfl.scaffold.detect import DataChoices, detect_data
+from tests.truth.brief_adaptation import shorten_rate_trials
 from tests.unit.learning.probe_predictors import FirstValuePredictor
 from tests.unit.learning.readers.recordings import (
     list_windows,
@@ -166,11 +167,14 @@ def test_padding_starts_again_after_a_dropped_row():
 
 
 @pytest.mark.medium
-def test_the_reported_error_is_that_of_all_rows_of_the_held_out_machine(hierfl, tmp_path):
+def test_the_reported_error_is_that_of_all_rows_of_the_held_out_machine(
+    hierfl, tmp_path, monkeypatch
+):
+    shorten_rate_trials(monkeypatch)
     table = {"unit": MACHINE, "wear": WEAR, "left": LEFT}
     write_table(tmp_path / "data" / "log.csv", **table)
     assert hierfl("init", tmp_path / "p", "--data", tmp_path / "data", "--target", "left").code == 0
-    options = ["--set", "runtime=memory", "--set", "algorithm.rounds=4"]
+    options = ["--set", "runtime=memory", "--set", "algorithm.rounds=4", "--set", "adapt.steps=2"]
     hierfl("run", tmp_path / "p" / "topology.yaml", "--out", tmp_path / "run", *options)
     errors = abs(api.load_model(tmp_path / "run", best=False).predict(table) - LEFT)
     reported = json.loads((tmp_path / "run" / "summary.json").read_text())["mae"]
