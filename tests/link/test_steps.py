@@ -157,7 +157,8 @@ def test_only_a_strict_parent_gives_up_a_child_that_is_silent(full: Bench, is_st
     full.wait(99)
     assert not full.wires.over
     full.wait(2)
-    assert [*map(str, full.wires.over)] == ["n3 did not answer within 100 s"] * is_strict
+    errors = ["n3 did not answer within 100 s"] if is_strict else []
+    assert [*map(str, full.wires.over)] == errors
 
 
 def test_a_step_fails_when_those_that_it_needs_have_been_gone_for_too_long(full: Bench) -> None:

@@ -49,10 +49,12 @@ def arguments(value: object) -> list[str]:
         found = inspect.signature(value).parameters.values()
     except (TypeError, ValueError):  # no function, or a class of Python's own
         return []
-    words = [
-        (parameter.kind, parameter.name + "=" * (parameter.default is not parameter.empty))
-        for parameter in found
-    ]
+    words = []
+    for parameter in found:
+        word = parameter.name
+        if parameter.default is not parameter.empty:
+            word += "="
+        words.append((parameter.kind, word))
     placed = [word for kind, word in words if kind < inspect.Parameter.VAR_POSITIONAL]
     return [*placed, "*", *(word for kind, word in words if kind is inspect.Parameter.KEYWORD_ONLY)]
 

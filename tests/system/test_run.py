@@ -203,8 +203,9 @@ def test_a_finished_run_goes_on_to_the_bits_of_a_longer_one(keys, tmp_path):
     sets = [*TINY, *(f"--set={key}" for key in keys), "--set", "algorithm.schedule=constant"]
     for rounds, out in ((2, "more"), (5, "once")):
         where = ["--set", f"algorithm.rounds={rounds}", "--out", str(tmp_path / out)]
-        memory = ["--set", "runtime=memory"] * (out == "once")
-        done = hierfl("run", *sets, *where, *memory)
+        if out == "once":
+            where += ["--set", "runtime=memory"]
+        done = hierfl("run", *sets, *where)
         assert done.returncode == 0, done.stderr
     more = ["--resume", "--out", str(tmp_path / "more"), "--set", "algorithm.rounds=5"]
     done = hierfl("run", *more)

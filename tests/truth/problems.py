@@ -284,7 +284,9 @@ class Problem:
             "first {} second {} third {}".format(*row[-TEXT_COLUMNS:]) for row in log.values
         ]
         table["y"] = self.get_written_targets(name).tolist()
-        columns = self._list_table_columns() + ["y"] * (self.task != "reconstruction")
+        columns = self._list_table_columns()
+        if self.task != "reconstruction":
+            columns.append("y")
         if self.window > 1 or self.case["container"] == "long":
             times = np.datetime64("2025-01-01T00:00:00") + np.arange(self.rows) * 3600
             table["time"] = [str(time) for time in times]

@@ -139,7 +139,7 @@ def check_properties(case, folder, launchers, with_onnx=properties.HAS_ONNX):
 @pytest.mark.parametrize(
     "case",
     [
-        pytest.param(case, marks=[pytest.mark.medium] * needs_processes(case))
+        pytest.param(case, marks=pytest.mark.medium if needs_processes(case) else ())
         for case in QUICK_CASES
     ],
     ids=describe_case,

@@ -164,4 +164,8 @@ def test_a_start_that_returns_its_initial_arrays_is_no_training(model, file):
 def test_a_model_that_is_not_finite_or_not_trained_has_a_warning(model, first, last, said):
     model.note_start([make_record(frozen=[7.0], w=first)])
     model.note_aggregate(make_record(frozen=[7.0], w=last), "FedAvg")
-    assert [said in line for line in model.list_warnings()] == [True] * bool(said)
+    if said:
+        (warning,) = model.list_warnings()
+        assert said in warning
+    else:
+        assert not [*model.list_warnings()]

@@ -170,7 +170,11 @@ def test_the_journal_leaves_room_for_the_results_and_deletes_no_reply(
         journal.warn = lines.append
         for number in (1, 2, 3, 4):
             keep(journal, number)
-    assert ["a resume would repeat" in line for line in lines] == [True] * (saved < 4)
+    if saved < 4:
+        (line,) = lines
+        assert "a resume would repeat" in line
+    else:
+        assert lines == []
     assert len([*tmp_path.glob("*.replies")]) == saved
 
 
@@ -291,6 +295,8 @@ def test_a_run_is_reported_as_resumed_only_if_it_resumes(
         notice.announce()
         notice.announce()
     assert [line[: len(said)] for line in lines[:1]] == ([said] if said else [])
-    assert ["earlier rounds again" in line for line in lines[1:]] == [True] * (
-        1 in saved and 1 in sent
-    )
+    if 1 in saved and 1 in sent:
+        (second_line,) = lines[1:]
+        assert "earlier rounds again" in second_line
+    else:
+        assert lines[1:] == []

@@ -20,7 +20,8 @@ SETS = [
 def write_log(folder, rows):
     folder.mkdir(exist_ok=True)
     lines = (f"{row}.5,{'ab'[row % 2]}\n" for row in range(rows))
-    (folder / "log.csv").write_text("x,y\n" * bool(rows) + "".join(lines))
+    header = "x,y\n" if rows else ""
+    (folder / "log.csv").write_text(header + "".join(lines))
 
 
 def load_by_role(role):

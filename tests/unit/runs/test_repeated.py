@@ -42,7 +42,10 @@ HOUR = 3600.0
 )
 def test_the_start_time_of_the_next_run(repeat, expected):
     found = datetime.fromtimestamp(compute_next_start(Repeat(**repeat), NOON))
-    assert f"{found:%H:%M}" + " of tomorrow" * (found.day == 2) == expected
+    start = f"{found:%H:%M}"
+    if found.day == 2:
+        start += " of tomorrow"
+    assert start == expected
 
 
 @pytest.mark.parametrize("repeat", [{"every": "24h"}, {"at": "12:00"}])

@@ -104,7 +104,8 @@ def test_a_wildcard_for_a_hidden_folder_does_not_name_the_secrets_in_it(pattern:
 def test_a_secret_is_sent_only_if_the_pattern_means_it(pattern, secret, is_sent) -> None:
     touch(secret)
     code = list_project_files(configure(f"include_files=['{pattern}']"))
-    assert code.other_paths == [secret] * is_sent
+    sent = [secret] if is_sent else []
+    assert code.other_paths == sent
 
 
 @pytest.mark.parametrize(

@@ -271,10 +271,12 @@ def test_rows_just_before_a_rotation_are_followed(tmp_path, rotated_name):
     (tmp_path / rotated_name).write_bytes(gzip.compress(content) if is_packed else content)
     file.write_bytes(b"")
     assert poll(file) == [[3]]
+    new_rows = [[5], [6]]
     if not is_packed:  # the logger has not opened the new file yet
         (tmp_path / rotated_name).write_bytes(content + b"4,0\n")
+        new_rows.insert(0, [4])
     file.write_bytes(b"a,b\n5,0\n6,0\n")
-    assert poll(file) == [[4]] * (not is_packed) + [[5], [6]]
+    assert poll(file) == new_rows
     assert poll(file) == []
 
 
