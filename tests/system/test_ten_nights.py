@@ -14,7 +14,8 @@ import pytest
 from hierfl import load_model
 from hierfl.process.ports import PortReservations
 from hierfl.runs.repeated import find_last_model, list_runs
-from tests.support.nodes.harness import ENVIRONMENT, ROOT, command, hierfl, summary
+from tests.support.nodes.harness import ENVIRONMENT, ROOT, hierfl, summary
+from tests.support.nodes.warm_runs import make_node_command
 from tests.support.waiting.events import LIMIT_S, wait_until
 
 EXAMPLE = ROOT / "examples" / "sensors"
@@ -57,7 +58,7 @@ class Garden:
             )
             with (self.folder / f"{name}.log").open("ab") as log:
                 self.running[name] = subprocess.Popen(
-                    command(role, str(EXAMPLE / "topology.yaml"), *options),
+                    make_node_command(role, str(EXAMPLE / "topology.yaml"), *options),
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
