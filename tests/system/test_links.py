@@ -18,8 +18,9 @@ from tests.support.machines.links import (
     LinkNetwork,
     needs_links,
 )
-from tests.support.nodes.harness import command, hierfl, summary
+from tests.support.nodes.harness import hierfl, summary
 from tests.support.waiting.events import LIMIT_S, wait_until
+from tests.support.waiting.side_by_side import SideBySide
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900), needs_links]
 
@@ -27,6 +28,8 @@ NIGHT_S = 4 * LIMIT_S
 """The longest wait for a run."""
 
 TOPOLOGY = "site/topology.yaml"
+
+side_by_side = SideBySide(at_once=3)
 
 
 def start_federation(network: LinkNetwork, options: str, *settings: str) -> None:
@@ -42,11 +45,11 @@ def start_federation(network: LinkNetwork, options: str, *settings: str) -> None
     assert made.returncode == 0, made.stderr
     assert hierfl("certs", TOPOLOGY, "--out", "site/certs", cwd=folder).returncode == 0
     shared = [TOPOLOGY, *(f"--set={setting}" for setting in settings)]
-    network.start(HUB, "cloud", command("cloud", *shared, "--out", "runs"))
-    network.start(HUB, "edge", command("edge", *shared, "--name", "edge-1", "--state", "state"))
+    network.start_repeating_node(HUB, "cloud", "cloud", *shared, "--out=runs")
+    network.start_repeating_node(HUB, "edge", "edge", *shared, "--name=edge-1", "--state=state")
     for name in network.links:
         own = [f"--set=edges.0.address={network.get_address(name)}", "--state", "state"]
-        network.start(name, name, command("device", *shared, *own, "--name", name))
+        network.start_repeating_node(name, name, "device", *shared, *own, "--name", name)
 
 
 @pytest.mark.parametrize(
@@ -57,7 +60,8 @@ def start_federation(network: LinkNetwork, options: str, *settings: str) -> None
     ],
 )
 @pytest.mark.slow(cases=2)
-def test_every_device_counts_in_every_round(options: str, runs: int, tmp_path: Path) -> None:
+@side_by_side
+def test_every_device_counts_in_every_round(tmp_path: Path, options: str, runs: int) -> None:
     # The timeout only allows for a busy machine: no step of these devices comes near it.
     settings = "algorithm.rounds=4", "algorithm.edge_steps=2", "quorum.step_timeout=45"
     with LinkNetwork(tmp_path) as network:
@@ -153,6 +157,7 @@ fl.client.start_client(server_address=sys.argv[1], client=Client().to_client())
 """
 
 
+@side_by_side
 def test_a_flower_script_moves_200_kb_each_way_over_every_link(tmp_path: Path) -> None:
     with LinkNetwork(tmp_path) as network:
         clients = [

@@ -27,6 +27,7 @@ import pytest
 
 from benchmarks.common.capture import CLONE_NEWNET, enter_network_namespace
 from tests.support.nodes.harness import ENVIRONMENT
+from tests.support.nodes.warm_runs import NETWORK_VARIABLE, make_node_command
 from tests.support.waiting.events import LIMIT_S
 
 
@@ -190,11 +191,23 @@ class LinkNetwork(ExitStack):
 
     def start(self, machine: str, log: str, command: list[str]) -> subprocess.Popen[bytes]:
         """Start a program on a machine; it ends with the network at the latest."""
-        with self.enter_machine(machine), (self.folder / f"{log}.log").open("ab") as file:
+        with self.enter_machine(machine):
+            return self._start_here(log, command, ENVIRONMENT)
+
+    def start_repeating_node(self, machine: str, log: str, *arguments: str) -> None:
+        """Start a node with `repeat`, whose runs are forks that enter the machine's network."""
+        namespace = f"/proc/{os.getpid()}/fd/{self._namespaces[machine]}"
+        environment = ENVIRONMENT | {NETWORK_VARIABLE: namespace}
+        self._start_here(log, make_node_command(*arguments), environment)
+
+    def _start_here(
+        self, log: str, command: list[str], environment: Mapping[str, str]
+    ) -> subprocess.Popen[bytes]:
+        with (self.folder / f"{log}.log").open("ab") as file:
             process = subprocess.Popen(
                 command,
                 cwd=self.folder,
-                env=ENVIRONMENT,
+                env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=file,
