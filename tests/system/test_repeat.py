@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -11,9 +12,27 @@ import pytest
 
 from hierfl import load_model
 from hierfl.process.ports import PortReservations
-from tests.support.nodes.harness import hierfl, started
+from tests.support.nodes.harness import ENVIRONMENT, hierfl
+from tests.support.nodes.warm_runs import make_node_command
 from tests.support.samples.garden import TOPOLOGY, write
 from tests.support.waiting.events import LIMIT_S, wait_until
+
+
+@contextmanager
+def start_repeating(*arguments: str) -> Iterator[subprocess.Popen[str]]:
+    """Start a command whose runs are forks; it is ended with the block at the latest."""
+    with subprocess.Popen(
+        make_node_command(*arguments),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        env=ENVIRONMENT,
+    ) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
 
 
 @pytest.mark.slow
@@ -21,7 +40,7 @@ def test_the_next_run_has_new_data_and_the_last_model(tmp_path):
     write(tmp_path, 20)
     file, out = tmp_path / "t.yaml", tmp_path / "runs"
     file.write_text(f"{TOPOLOGY}runtime: memory\nedges: [{{name: house, devices: [pi-1, pi-2]}}]\n")
-    with started("run", str(file), "--out", str(out)) as run:
+    with start_repeating("run", str(file), "--out", str(out)) as run:
         wait_until((out / "1/summary.json").exists)
         write(tmp_path, 50)
         wait_until((out / "3/summary.json").exists)
@@ -43,7 +62,7 @@ def test_a_run_stays_usable_when_those_before_it_are_deleted(tmp_path):
     file, out = tmp_path / "t.yaml", tmp_path / "runs"
     file.write_text(f"{TOPOLOGY}runtime: memory\nedges: [{{name: house, devices: [pi-1, pi-2]}}]\n")
     keys = ("--set=repeat.keep=1", "--set=repeat.accept_worse=true")
-    with started("run", str(file), "--out", str(out), *keys) as run:
+    with start_repeating("run", str(file), "--out", str(out), *keys) as run:
         wait_until(lambda: any(out.glob("[3-9]/summary.json")) and not any(out.glob("[12]")))
         run.send_signal(signal.SIGINT)
         run.communicate(timeout=LIMIT_S)
@@ -65,10 +84,10 @@ def nodes(folder: Path, repeat: str, *devices: str) -> Iterator[list[str]]:
         )
         where = ("--state", str(folder / "state"))
         running = [
-            stack.enter_context(started("cloud", str(file), "--out", str(folder / "runs"))),
-            stack.enter_context(started("edge", str(file), "--name", "house", *where)),
+            stack.enter_context(start_repeating("cloud", str(file), "--out", str(folder / "runs"))),
+            stack.enter_context(start_repeating("edge", str(file), "--name", "house", *where)),
             *(
-                stack.enter_context(started("device", str(file), "--name", name, *where))
+                stack.enter_context(start_repeating("device", str(file), "--name", name, *where))
                 for name in devices
             ),
         ]
