@@ -6,7 +6,8 @@ import errno
 import os
 import re
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,7 @@ from tests.support.nodes.harness import (
     summary,
 )
 from tests.support.waiting.events import LIMIT_S, line_with
+from tests.support.waiting.side_by_side import SideBySide
 
 pytestmark = pytest.mark.system
 
@@ -53,11 +55,8 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(summary(out)["model_sha256"])
 
 
-@pytest.fixture
-def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
-    """A small disk, of the size that the test names; 16 MB otherwise."""
-    with mount_disk(tmp_path, getattr(request, "param", "16m")) as disk:
-        yield disk
+side_by_side = SideBySide(at_once=3, set_up=partial(mount_disk, size="16m"))
+"""Gives each test a small disk. A write to a full one is tried again for 20 s."""
 
 
 def one_error(stderr: str, *words: str) -> None:
@@ -75,6 +74,7 @@ READ_ONLY = os.strerror(errno.EROFS)
 
 
 @pytest.mark.slow
+@side_by_side
 def test_a_full_disk_stops_the_run_which_goes_on_when_there_is_room(
     disk: Disk, undisturbed: str
 ) -> None:
@@ -93,7 +93,8 @@ def test_a_full_disk_stops_the_run_which_goes_on_when_there_is_room(
     assert [line["round"] for line in metrics(out)] == list(range(1, ROUNDS + 1))
 
 
-@pytest.mark.slow  # it is tried again for 20 s
+@pytest.mark.slow
+@side_by_side
 def test_metrics_that_cannot_be_written_are_one_error(disk: Disk) -> None:
     out = disk.place / "run"
     short = ["--set", "algorithm.rounds=2000", "--set", "algorithm.edge_steps=1"]
@@ -106,8 +107,9 @@ def test_metrics_that_cannot_be_written_are_one_error(disk: Disk) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("disk", ["20k"], indirect=True)
+@side_by_side
 def test_a_model_that_does_not_fit_is_one_error_and_no_file(disk: Disk) -> None:
+    disk.resize("20k")
     out = disk.place / "run"
     done = hierfl("run", *TINY, *MEMORY, "--set", "algorithm.rounds=1", "--out", str(out))
     assert done.returncode == 1
@@ -129,6 +131,7 @@ def test_a_run_finishes_though_its_output_goes_to_a_full_disk(tmp_path: Path) ->
 
 
 @pytest.mark.slow
+@side_by_side
 def test_a_read_only_folder_is_one_error(disk: Disk) -> None:
     out = disk.place / "run"
     disk.read_only(True)
@@ -139,6 +142,7 @@ def test_a_read_only_folder_is_one_error(disk: Disk) -> None:
 
 
 @pytest.mark.slow
+@side_by_side
 def test_a_folder_that_became_read_only_keeps_what_it_has(disk: Disk, undisturbed: str) -> None:
     out = disk.place / "run"
     with started("run", *ARGUMENTS, "--out", str(out)) as run:

@@ -28,6 +28,9 @@ class Disk:
         command = ["mount", "-o", f"remount,{'ro' if yes else 'rw'}", str(self.place)]
         wait_until(lambda: subprocess.run(command, capture_output=True).returncode == 0)
 
+    def resize(self, size: str) -> None:
+        self._mount("-o", f"remount,size={size}")
+
     def fill(self) -> None:
         """Leave no room."""
         with (self.place / "filler").open("ab", buffering=0) as file, suppress(OSError):
