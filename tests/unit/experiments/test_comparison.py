@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import yaml
 
 from hierfl.api.run import load_run as load_finished
 from hierfl.config import Config, load_config, make_config
@@ -30,9 +31,19 @@ from hierfl.experiments.table import build_comparison_table
 from hierfl.experiments.trials import ExperimentTrial, filter_trials, make_folder_name, make_trial
 from hierfl.report.plot import align_seed_curves
 from hierfl.runs.results import Metrics, RunResult, load_run_result
+from tests.support.nodes.harness import TINY_DATASET, TINY_FOLDER
 from tests.unit.conftest import Run
 
 BOTH = "hier-signsgd,hier-sgd"
+
+
+@pytest.fixture
+def tree(tree: Path) -> Path:
+    """The same samples from files: a trial takes longer if it has a loader of the user's."""
+    keys = yaml.safe_load(tree.read_text())
+    keys["data"] = {"dataset": yaml.safe_load(TINY_DATASET), "root": str(TINY_FOLDER)}
+    tree.write_text(yaml.safe_dump(keys))
+    return tree
 
 
 def summary(folder: Path) -> dict[str, Any]:
@@ -314,6 +325,8 @@ def test_a_task_without_accuracy_is_compared_by_its_loss(hierfl: Run, tree: Path
         "task=reconstruction",
         "--set",
         "model=autoencoder",
+        "--set",
+        "data={dataset: 'tests.support.samples.tiny:load'}",
         "--out",
         "out",
     )
