@@ -4,36 +4,19 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.support.apps.flower_apps import write_app
 from tests.support.apps.stock_apps import APPS, assert_equal, run_app, with_an_edge_tier
-from tests.support.flower.engine import LIMIT_S, engine, seen
+from tests.support.flower.engine import LIMIT_S, Engine, hurried_engine, seen
 from tests.support.waiting.events import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(400)]
 
 NODES = ["--set", "edges.0.devices=2", "--set", "edges.1.devices=3"]
-
-
-def test_flwr_run_with_two_lines_is_the_tree_of_accelerate(tmp_path: Path) -> None:
-    """5 nodes at two edges; each edge runs 2 rounds per round of the cloud, and then ends."""
-    app = shutil.copytree(APPS / "numpy", tmp_path / "app")
-    ours = run_app(
-        app, tmp_path, "--edges", "2", "--edge-rounds", "2", config="num-server-rounds=2"
-    )
-    with_an_edge_tier(app, "edge-rounds = 2")
-    results = tmp_path / "flwr.json"
-    with engine(tmp_path / "home", *NODES) as here:
-        here.app = app
-        with here.run(**{"num-server-rounds": 2, "results": str(results)}) as run:
-            seen(run, "Strategy execution finished")
-            run.wait(LIMIT_S)
-        wait_until(lambda: "running" not in here.status("east") + here.status("west"))
-        assert here.status("east") == here.status("west") == ["finished:completed"]
-    assert_equal(json.loads(results.read_text()), ours)
 
 
 def test_fedavg_with_a_region_is_flat_fedavg(tmp_path: Path) -> None:
@@ -43,7 +26,7 @@ def test_fedavg_with_a_region_is_flat_fedavg(tmp_path: Path) -> None:
     results = tmp_path / "flwr.json"
     inner = "edges: [{name: east, devices: 1}, {name: west, devices: 2}]"
     tree = f"edges=[{{name: north, {inner}}}, {{name: south, devices: 2}}]"
-    with engine(tmp_path / "home", "--set", tree) as here:
+    with hurried_engine(tmp_path / "home", "--set", tree) as here:
         here.app = app
         with here.run(**{"num-server-rounds": 2, "results": str(results)}) as run:
             seen(run, "Strategy execution finished")
@@ -51,6 +34,30 @@ def test_fedavg_with_a_region_is_flat_fedavg(tmp_path: Path) -> None:
         links = ("north", "east", "west", "south")
         wait_until(lambda: all(here.status(link) == ["finished:completed"] for link in links))
     assert_equal(json.loads(results.read_text()), flat)
+
+
+@pytest.fixture(scope="module")
+def here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    """One engine for the tests below. It polls until the file ends, so other tests go above."""
+    with hurried_engine(tmp_path_factory.mktemp("home"), *NODES) as here:
+        yield here
+
+
+def test_flwr_run_with_two_lines_is_the_tree_of_accelerate(here: Engine, tmp_path: Path) -> None:
+    """5 nodes at two edges; each edge runs 2 rounds per round of the cloud, and then ends."""
+    app = shutil.copytree(APPS / "numpy", tmp_path / "app")
+    ours = run_app(
+        app, tmp_path, "--edges", "2", "--edge-rounds", "2", config="num-server-rounds=2"
+    )
+    with_an_edge_tier(app, "edge-rounds = 2")
+    results = tmp_path / "flwr.json"
+    here.app = app
+    with here.run(**{"num-server-rounds": 2, "results": str(results)}) as run:
+        seen(run, "Strategy execution finished")
+        run.wait(LIMIT_S)
+    wait_until(lambda: "running" not in here.status("east") + here.status("west"))
+    assert here.status("east") == here.status("west") == ["finished:completed"]
+    assert_equal(json.loads(results.read_text()), ours)
 
 
 PRIVATE_APP = """
@@ -67,13 +74,15 @@ client = ClientApp()
 
 
 @pytest.mark.parametrize("side", ["ServerSide", "ClientSide"])
-def test_a_refused_app_fails_in_flwr_run_with_the_reason(side: str, tmp_path: Path) -> None:
+def test_a_refused_app_fails_in_flwr_run_with_the_reason(
+    side: str, here: Engine, tmp_path: Path
+) -> None:
     """Clipping at the server is found in the code; at the clients, in the first message."""
     app = write_app(tmp_path / "app", PRIVATE_APP.replace("SIDE", side))
     with_an_edge_tier(app, "edge-rounds = 2")
-    with engine(tmp_path / "home") as here:
-        here.app = app
-        with here.run(results="") as run:
-            assert "too small" in seen(run, "hierfl's edge tier refuses this app")
-            run.communicate(timeout=LIMIT_S)
-        assert here.status("cloud") == ["finished:failed"]
+    here.app = app
+    earlier = here.status("cloud")
+    with here.run(results="") as run:
+        assert "too small" in seen(run, "hierfl's edge tier refuses this app")
+        run.communicate(timeout=LIMIT_S)
+    assert sorted(here.status("cloud")) == sorted([*earlier, "finished:failed"])

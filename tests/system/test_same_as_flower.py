@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
-from collections.abc import Callable
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.support.apps.stock_apps import APPS, assert_equal, with_an_edge_tier
-from tests.support.flower.engine import LIMIT_S, engine, seen
+from tests.support.flower.engine import LIMIT_S, Engine, hurried_engine, seen
 from tests.support.flower.superlink import flower, tool
 from tests.support.nodes.harness import hierfl
 
@@ -87,15 +87,14 @@ def accelerated(place: Path, *arguments: str, asks: bool = True) -> dict[str, An
     return found(place / "seen")
 
 
-def on_the_engine(place: Path) -> dict[str, Any]:
+def on_the_engine(here: Engine, place: Path) -> dict[str, Any]:
     """Run the app with the two lines of hierfl's edge tier on `hierfl flower up`."""
     app = shutil.copytree(APPS / "witness", place / "app")
     with_an_edge_tier(app)
-    with engine(place / "home", *(f"--set=edges.{edge}.devices=2" for edge in (0, 1))) as here:
-        here.app = app
-        with here.run(**config(place / "seen", asks=False)) as run:
-            seen(run, "Strategy execution finished")
-            run.wait(LIMIT_S)
+    here.app = app
+    with here.run(**config(place / "seen", asks=False)) as run:
+        seen(run, "Strategy execution finished")
+        run.wait(LIMIT_S)
     return found(place / "seen")
 
 
@@ -112,26 +111,34 @@ def test_without_edges_it_is_all_the_same(theirs: dict[str, Any], tmp_path: Path
     assert_equal(accelerated(tmp_path), theirs, rel=1e-5)
 
 
-@pytest.mark.parametrize(
-    "run",
-    [lambda place: accelerated(place, "--edges", "2", asks=False), on_the_engine],
-    ids=["run", "up"],
-)
+@pytest.fixture(scope="module")
+def here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    """One engine for the tests below. It polls until the file ends, so other tests go above."""
+    with hurried_engine(tmp_path_factory.mktemp("home"), "--set=edges.1.devices=2") as here:
+        yield here
+
+
+@pytest.mark.parametrize("way", ["run", "up"])
 def test_with_edges_models_and_metrics_are_the_same(
-    run: Callable[[Path], dict[str, Any]], theirs: dict[str, Any], tmp_path: Path
+    way: str, theirs: dict[str, Any], tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    assert_equal(run(tmp_path), without_queries(theirs), rel=1e-5)
+    if way == "run":
+        ours = accelerated(tmp_path, "--edges", "2", asks=False)
+    else:
+        ours = on_the_engine(request.getfixturevalue("here"), tmp_path)
+    assert_equal(ours, without_queries(theirs), rel=1e-5)
 
 
-def test_on_flowers_engine_noise_that_is_too_small_with_edges_is_refused(tmp_path: Path) -> None:
+def test_on_flowers_engine_noise_that_is_too_small_with_edges_is_refused(
+    here: Engine, tmp_path: Path
+) -> None:
     app = shutil.copytree(APPS / "witness", tmp_path / "app")
     with_an_edge_tier(app)
     with (app / "witness" / "server_app.py").open("a") as file:
         file.write("from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping")
         file.write("\nWRAPPER = DifferentialPrivacyServerSideFixedClipping\n")
-    with engine(tmp_path / "home") as here:
-        here.app = app
-        with here.run(**config(tmp_path / "seen", asks=False)) as run:
-            seen(run, "its noise would be too small")
-            run.wait(LIMIT_S)
+    here.app = app
+    with here.run(**config(tmp_path / "seen", asks=False)) as run:
+        seen(run, "its noise would be too small")
+        run.wait(LIMIT_S)
     assert not [*(tmp_path / "seen").glob("[0-9].json")]
