@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tty
 from collections.abc import Iterator
-from contextlib import ExitStack, chdir
+from contextlib import ExitStack, chdir, contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -24,6 +24,7 @@ from tests.support.boards.board_site import LIMIT_S, Site, find_gateway, make_ke
 from tests.support.boards.boards import BEST_COMMAND, CPYTHON_COMMAND, hierfl_micro, write_rows
 from tests.support.nodes.harness import ROOT, hierfl, metrics, summary
 from tests.support.waiting.events import wait_until
+from tests.support.waiting.side_by_side import SideBySide
 
 SENSOR_PROGRAM = """
 import random, sys, time
@@ -60,12 +61,29 @@ print("recorded", recorded, "lost", client.log.lost_rows)
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 
 
+def format_logs(folder: Path) -> str:
+    logs = sorted(folder.glob("*/*.log"))
+    return "\n".join(f"--- {log}\n{log.read_text()[-3000:]}" for log in logs)
+
+
+@contextmanager
+def open_site(folder: Path) -> Iterator[Site]:
+    try:
+        with ExitStack() as stack:
+            yield Site(folder, stack)
+    except Exception as error:
+        error.add_note(format_logs(folder))  # a print would go to the first test's output
+        raise
+
+
+side_by_side = SideBySide(at_once=3, set_up=open_site)
+
+
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
-    with ExitStack() as stack:
-        yield Site(tmp_path, stack)
-    for log in sorted(tmp_path.glob("*/*.log")):  # shown if the test has failed
-        print(f"--- {log}\n{log.read_text()[-3000:]}")
+    with open_site(tmp_path) as site:
+        yield site
+    print(format_logs(tmp_path))  # shown if the test has failed
 
 
 def check_node_table(site: Site) -> None:
@@ -97,6 +115,7 @@ def test_boards_vote_beside_pytorch_over_tls(site: Site) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["hier-signsgd", "ef-lion"])
+@side_by_side
 def test_kills_of_board_gateway_and_edge_leave_the_same_model(site: Site, algorithm: str) -> None:
     models = []
     for has_faults in (False, True):
@@ -127,6 +146,7 @@ def test_kills_of_board_gateway_and_edge_leave_the_same_model(site: Site, algori
 
 
 @pytest.mark.slow
+@side_by_side
 def test_late_ballots_of_a_board_that_is_held_up_count(site: Site) -> None:
     keys = make_keys(site, name="ef-lion", lr=0.015, rounds=12)
     keys["edges"][0]["devices"] = ["pi", "b-1", "b-2"]
@@ -144,6 +164,7 @@ def test_late_ballots_of_a_board_that_is_held_up_count(site: Site) -> None:
 
 
 @pytest.mark.slow
+@side_by_side
 def test_serial_ports_below_a_region_with_a_reboot(site: Site) -> None:
     terminals = [os.openpty() for _ in range(2)]
     for _, port in terminals:
@@ -173,6 +194,7 @@ def test_serial_ports_below_a_region_with_a_reboot(site: Site) -> None:
 
 
 @pytest.mark.slow
+@side_by_side
 def test_a_quorum_goes_on_without_a_wrong_certificate_and_the_board_gets_the_model_later(
     site: Site,
 ) -> None:
@@ -200,6 +222,7 @@ def test_a_quorum_goes_on_without_a_wrong_certificate_and_the_board_gets_the_mod
 
 
 @pytest.mark.slow
+@side_by_side
 def test_repeated_runs_read_the_new_rows(site: Site) -> None:
     keys = make_keys(site, rounds=2, participation=0.5, weight_decay=0.01, tie="keep")
     keys["repeat"] = {"every": "1s", "accept_worse": True}
@@ -220,6 +243,7 @@ def test_repeated_runs_read_the_new_rows(site: Site) -> None:
 
 
 @pytest.mark.slow
+@side_by_side
 def test_a_board_records_through_three_runs_and_a_killed_gateway(site: Site) -> None:
     # The rows of a run depend on timing, so training must converge on any of them.
     keys = make_keys(site, name="ef-lion", lr=0.01, rounds=48, batch_size=16)
@@ -253,6 +277,7 @@ def test_a_board_records_through_three_runs_and_a_killed_gateway(site: Site) -> 
 
 
 @pytest.mark.slow
+@side_by_side
 def test_devices_beside_a_board_fail_over_with_balanced_classes_and_gaps(site: Site) -> None:
     keys = make_keys(site, name="ef-lion", rounds=20)
     keys |= {"failover": {"after": 3}, "loss": {"balance": True}}

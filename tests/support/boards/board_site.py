@@ -24,7 +24,8 @@ from hierfl.process.manager import ManagedProcess, ProcessManager, ProcessSpec
 from hierfl.process.ports import PortReservations
 from hierfl.tls.authority import make_certificates
 from tests.support.boards.boards import BEST_COMMAND, hierfl_micro, make_topology, write_rows
-from tests.support.nodes.harness import ENVIRONMENT
+from tests.support.nodes.harness import ENVIRONMENT, command
+from tests.support.nodes.warm_runs import make_node_command
 from tests.support.waiting.events import wait_until
 
 LIMIT_S = 400
@@ -74,7 +75,8 @@ class Site:
 
     def start(self, role: str, name: str, *options: str) -> ManagedProcess:
         place = ["--out", self.out] if role == "cloud" else ["--state", self.home / "state"]
-        arguments = ["-m", "hierfl", role, self.topology, "--name", name, *place, *options]
+        make_command = make_node_command if self.config.repeat else command
+        _python, *arguments = make_command(role, self.topology, "--name", name, *place, *options)
         return self.start_python(role, name, arguments)
 
     def start_python(self, role: str, name: str, arguments: Sequence[object]) -> ManagedProcess:
