@@ -29,7 +29,7 @@ NIGHT_S = 4 * LIMIT_S
 
 TOPOLOGY = "site/topology.yaml"
 
-side_by_side = SideBySide(at_once=3)
+side_by_side = SideBySide(at_once=5)
 
 
 def start_federation(network: LinkNetwork, options: str, *settings: str) -> None:
@@ -81,7 +81,8 @@ def test_every_device_counts_in_every_round(tmp_path: Path, options: str, runs: 
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
 @pytest.mark.slow(cases=2)
-def test_doctor_names_a_small_mtu_and_accepts_every_link(has_tls: bool, tmp_path: Path) -> None:
+@side_by_side
+def test_doctor_names_a_small_mtu_and_accepts_every_link(tmp_path: Path, has_tls: bool) -> None:
     narrow = {"up": LinkKind(mtu_up=1280), "down": LinkKind(mtu_down=1280)}
     narrow["both"] = LinkKind(mtu_up=1280, mtu_down=1280)
     security = "certs: certs" if has_tls else "insecure: true"
