@@ -77,6 +77,17 @@ def test_processes_end_with_the_bits_of_one_process(name: str, tmp_path: Path) -
     assert worst["value"] > judged[0][worst["metric"]] > 0
 
 
+FAST_LOGGER = """
+import runpy, sys, time
+
+sleep = time.sleep
+time.sleep = lambda seconds: sleep(seconds / 10)
+sys.argv = ["make_data.py", "--live"]
+runpy.run_path("make_data.py", run_name="__main__")
+"""
+"""`python make_data.py --live`, in 3 seconds instead of 30."""
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
 def test_a_blocked_pump_raises_the_alarm(tmp_path: Path) -> None:
@@ -89,7 +100,7 @@ def test_a_blocked_pump_raises_the_alarm(tmp_path: Path) -> None:
     with started("predict", "run", "live.csv", "--name", "pump-2", "--follow", cwd=here) as process:
         answers = csv.DictReader(process.stdout)
         normal = [*islice(answers, 5)]  # the rows that the file begins with
-        python(here, "make_data.py", "--live")
+        python(here, "-c", FAST_LOGGER)
         normal += islice(answers, 30)
         blocked = [*islice(answers, 30)]
         process.send_signal(signal.SIGINT)
@@ -168,7 +179,9 @@ def test_the_text_example_learns_python_code(tmp_path: Path) -> None:
 @pytest.mark.skipif(find_spec("peft") is None, reason="pip install transformers peft")
 def test_a_pretrained_model_is_fine_tuned(tmp_path: Path) -> None:
     here = made("finetune", tmp_path, data="text")
-    run(here, "runs/finetune", "algorithm.rounds=2", "evaluate.every=2")
+    # Each device loads the model and computes its own steps, so two take half the time of four.
+    edges = "edges=[{name: north, devices: [asyncio]}, {name: south, devices: [logging]}]"
+    run(here, "runs/finetune", edges, "algorithm.rounds=2", "evaluate.every=2")
     assert evaluate(here, "runs/finetune", "--data", "data/json")["perplexity"] < 25
     save = 'import hierfl; hierfl.load_run("runs/finetune").model().save_pretrained("adapter")'
     python(here, "-c", save)
