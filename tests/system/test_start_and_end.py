@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from functools import partial
 
 import pytest
 
 from hierfl.membership.parent import MAX_RESTARTS
 from tests.support.nodes.failover_site import WAIT_S, open_site
+from tests.support.waiting.side_by_side import SideBySide
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(4 * WAIT_S)]
 
@@ -22,16 +24,21 @@ edges:
 """
 
 
-@pytest.fixture
-def site(tmp_path):
+@contextmanager
+def open_site_with_rows(folder):
     for offset, name in enumerate("abc"):
         rows = (f"{i % 2 + (i + offset) / 100},{('low', 'high')[i % 2]}" for i in range(60))
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "rows.csv").write_text("\n".join(["x,y", *rows]))
-    with open_site(tmp_path) as site:
+        (folder / name).mkdir()
+        (folder / name / "rows.csv").write_text("\n".join(["x,y", *rows]))
+    with open_site(folder) as site:
         yield site
 
 
+# These tests mostly wait, for limits that no key shortens, such as the 30 s for a missing node.
+side_by_side = SideBySide(at_once=5, set_up=open_site_with_rows)
+
+
+@side_by_side
 def test_a_device_that_is_off_at_the_start_is_taken_in_later(site):
     site.configure(f"{TOPOLOGY}cloud: {{address: PORT}}\nfailover: {{after: 10}}")
     site.start("cloud", "east", "west", "pis")
@@ -42,6 +49,7 @@ def test_a_device_that_is_off_at_the_start_is_taken_in_later(site):
     site.finish()
 
 
+@side_by_side
 def test_an_edge_with_too_few_devices_ends_with_the_model(site):
     site.configure(f"{TOPOLOGY}cloud: {{address: PORT, min_edges: 1}}")
     site.start("cloud", "east", "west", "pis", "b")
@@ -50,6 +58,7 @@ def test_an_edge_with_too_few_devices_ends_with_the_model(site):
     site.finish(["east", "a", "c"])
 
 
+@side_by_side
 def test_edges_of_an_earlier_run_say_that_they_need_a_restart(site):
     site.configure(f"{TOPOLOGY}cloud: {{address: PORT}}")
     site.start("cloud", "east", "west", "pis", "b")
@@ -60,6 +69,7 @@ def test_edges_of_an_earlier_run_say_that_they_need_a_restart(site):
     assert "start east again" in site.read("east.log")
 
 
+@side_by_side
 def test_an_edge_that_keeps_crashing_is_named_and_left_out(site):
     def is_left_out():
         return "without finishing a round, and is left out" in site.read("cloud.log")
@@ -85,6 +95,7 @@ def test_an_edge_that_keeps_crashing_is_named_and_left_out(site):
     site.finish()
 
 
+@side_by_side
 def test_with_repeat_the_devices_of_an_edge_without_an_uplink_are_not_their_own_twins(site):
     site.configure(
         f"{TOPOLOGY}cloud: {{address: PORT}}\nfailover: {{after: 3}}\nrepeat: {{every: 24h}}"
