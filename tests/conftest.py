@@ -25,6 +25,9 @@ os.environ["MKL_NUM_THREADS"] = "1"
 # As in a node: otherwise tests with `threads` spin on the cores that other tests need.
 os.environ["GOMP_SPINCOUNT"] = "10000"
 os.environ["KMP_BLOCKTIME"] = "1"
+# hierfl sets this only if it is imported before gRPC. Without it, a command's environment differs
+# from the warm parent's, and the command starts as a new Python.
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # a shell's background job
     signal.signal(signal.SIGINT, signal.default_int_handler)  # tests interrupt runs
