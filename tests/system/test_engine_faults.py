@@ -7,27 +7,42 @@ import re
 import signal
 import subprocess
 import threading
-from contextlib import ExitStack
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
 import pytest
 
 from hierfl.process.ports import PortReservations
-from tests.support.flower.engine import LIMIT_S, TINY, Engine, ancestors, engine, in_memory, seen
+from tests.support.flower.engine import (
+    HURRIED_PATH,
+    LIMIT_S,
+    TINY,
+    Engine,
+    ancestors,
+    engine,
+    hurried_engine,
+    in_memory,
+    seen,
+)
 from tests.support.nodes.harness import metrics, started
-from tests.support.waiting.events import wait_until
+from tests.support.waiting.events import wait_gone, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 
-ENDLESS = TINY | {"algorithm.rounds": 1_000_000, "algorithm.schedule": "constant"}
+LONG = TINY | {"algorithm.rounds": 90}
+ENDLESS = TINY | {
+    "task": "tests.support.flower.paced_task:PacedTask",
+    "algorithm.rounds": 1_000_000,
+    "algorithm.schedule": "constant",
+}
 
 
 @pytest.mark.slow
 def test_a_new_supernode_joins_a_run_and_leaves_it(tmp_path: Path) -> None:
     """It takes one of the free names of the edge whose SuperLink it is connected to."""
     out, tree = tmp_path / "run", "edges=[{name: west, devices: 5, least: 2}]"
-    with engine(tmp_path / "home", "--set", tree) as here:
+    with hurried_engine(tmp_path / "home", "--set", tree) as here:
         joins = [
             "flower",
             "up",
@@ -45,11 +60,9 @@ def test_a_new_supernode_joins_a_run_and_leaves_it(tmp_path: Path) -> None:
             seen(run, "round       2/")
             drain = threading.Thread(target=run.stdout.read, daemon=True)  # type: ignore[union-attr]
             drain.start()
-            for quorum in (3, 2):
-                with started(*joins) if quorum == 3 else ExitStack():
-                    wait_until(
-                        partial(lambda n: metrics(out)[-1]["quorum"]["west"] == n, quorum), LIMIT_S
-                    )
+            with started(*joins, PYTHONPATH=HURRIED_PATH):
+                wait_until(lambda: metrics(out)[-1]["quorum"]["west"] == 3, LIMIT_S)
+            wait_until(lambda: metrics(out)[-1]["quorum"]["west"] == 2, LIMIT_S)
             stop(here, number, "cloud", "west")
 
 
@@ -57,7 +70,7 @@ def test_a_new_supernode_joins_a_run_and_leaves_it(tmp_path: Path) -> None:
 def test_a_new_edge_joins_a_run_and_leaves_it(tmp_path: Path) -> None:
     """The run config has its name; its device gets one of its free names."""
     out, tree = tmp_path / "run", "edges=[{name: west, devices: 1}]"
-    with engine(tmp_path / "home", "--set", tree) as here, PortReservations() as ports:
+    with hurried_engine(tmp_path / "home", "--set", tree) as here, PortReservations() as ports:
         superlink = ports.reserve_port("", "127.0.0.1:0")
         joins = [
             "flower",
@@ -89,66 +102,22 @@ def test_a_new_edge_joins_a_run_and_leaves_it(tmp_path: Path) -> None:
             seen(run, "round       2/")
             drain = threading.Thread(target=run.stdout.read, daemon=True)  # type: ignore[union-attr]
             drain.start()
-            with started(*joins), started(*device):
+            with (
+                started(*joins, PYTHONPATH=HURRIED_PATH),
+                started(*device, PYTHONPATH=HURRIED_PATH),
+            ):
                 wait_until(lambda: metrics(out)[-1]["quorum"] == {"west": 1, "porch": 1}, LIMIT_S)
             wait_until(lambda: metrics(out)[-1]["quorum"] == {"west": 1}, LIMIT_S)
             stop(here, number, "cloud", "west")
 
 
 @pytest.mark.slow
-def test_a_device_that_crashes_rejoins_and_a_stopped_run_ends_everywhere(tmp_path: Path) -> None:
-    """A killed ClientApp and a restarted SuperNode are sent for again; `flwr stop` reaches all."""
-    out = tmp_path / "run"
-    with engine(tmp_path / "home") as here, here.run(**ENDLESS, out=str(out)) as run:
-        number = number_of(run)
-        seen(run, "round       2/")
-        drain = threading.Thread(target=run.stdout.read, daemon=True)  # type: ignore[union-attr]
-        drain.start()
-        for what in ("flwr-clientapp", "flower-supernode"):
-            kill(here, what, "east-1")
-            before = len(metrics(out))
-            wait_until(partial(lambda before: len(metrics(out)) > before + 2, before), LIMIT_S)
-        stop(here, number)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(400)
-def test_a_superlink_that_is_killed_changes_no_bit(tmp_path: Path) -> None:
-    """Its ServerApp, the edge, ends with it; the edge is started again, and its devices follow."""
-    long = TINY | {"algorithm.rounds": 90}
-    expected = in_memory(long, tmp_path / "memory")
-    with engine(tmp_path / "home") as here, here.run(**long, out=str(tmp_path / "run")) as run:
-        seen(run, "round  2/")
-        (east,) = [pid for pid, c in here.processes().items() if "/state/east.db" in c]
-        os.kill(east, signal.SIGKILL)
-        seen(run, "model " + expected)
-        run.wait(LIMIT_S)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(400)
-def test_a_run_whose_cloud_is_gone_is_continued_by_the_same_command(tmp_path: Path) -> None:
-    """The cloud's SuperLink is killed, and its ServerApp ends with it."""
-    long = TINY | {"algorithm.rounds": 90}
-    expected, out = in_memory(long, tmp_path / "memory"), str(tmp_path / "run")
-    with engine(tmp_path / "home") as here:
-        with here.run(**long, out=out) as run:
-            seen(run, "round  2/")
-            (cloud,) = [pid for pid, c in here.processes().items() if "/state/cloud.db" in c]
-            os.kill(cloud, signal.SIGKILL)
-            assert run.wait(LIMIT_S) != 0
-        done = len(metrics(tmp_path / "run"))
-        wait_until(lambda: here.is_listening("cloud"))  # `flower up` has restarted it
-        with here.run(**long, out=out) as run:
-            seen(run, "model " + expected)
-            run.wait(LIMIT_S)
-    assert 0 < done < 90 and len(metrics(tmp_path / "run")) == 90
-
-
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_stopped_run_ends_everywhere_without_links_too(tmp_path: Path) -> None:
-    """Stopped while the edges are at work on a round."""
+    """Stopped while the edges are at work on a round.
+
+    Flower is not hurried, since an edge that ends must allow for its devices' pause between polls.
+    """
     slow = ENDLESS | {"algorithm.edge_steps": 30, "link": "flower", "wait": 300.0}
     with engine(tmp_path / "home") as here, here.run(**slow, out=str(tmp_path / "run")) as run:
         number = number_of(run)
@@ -158,6 +127,75 @@ def test_a_stopped_run_ends_everywhere_without_links_too(tmp_path: Path) -> None
         log = here.home / "logs" / "supernode-east-0.log"
         wait_until(lambda: log.read_text().count("Sent successfully") > 3, LIMIT_S)
         stop(here, number)
+
+
+@pytest.fixture(scope="module")
+def here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    """One engine for the tests below. It polls until the file ends, so other tests go above.
+
+    A killed SuperLink lists its run as running for another minute, so those tests come last.
+    """
+    with hurried_engine(tmp_path_factory.mktemp("home")) as here:
+        yield here
+
+
+@pytest.fixture(scope="module")
+def long_hash(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The hash of `LONG` in one process."""
+    return in_memory(LONG, tmp_path_factory.mktemp("memory") / "run")
+
+
+@pytest.mark.slow
+def test_a_device_that_crashes_rejoins_and_a_stopped_run_ends_everywhere(
+    here: Engine, tmp_path: Path
+) -> None:
+    """A killed ClientApp and a restarted SuperNode are sent for again; `flwr stop` reaches all."""
+    out = tmp_path / "run"
+    with here.run(**ENDLESS, out=str(out)) as run:
+        number = number_of(run)
+        seen(run, "round       2/")
+        drain = threading.Thread(target=run.stdout.read, daemon=True)  # type: ignore[union-attr]
+        drain.start()
+        # Flower takes a minute to give up on either; in this order, the two minutes overlap.
+        for what in ("flower-supernode", "flwr-clientapp"):
+            kill(here, what, "east-1")
+            before = len(metrics(out))
+            wait_until(partial(lambda before: len(metrics(out)) > before + 2, before), LIMIT_S)
+        stop(here, number)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_superlink_that_is_killed_changes_no_bit(
+    here: Engine, long_hash: str, tmp_path: Path
+) -> None:
+    """Its ServerApp, the edge, ends with it; the edge is started again, and its devices follow."""
+    with here.run(**LONG, out=str(tmp_path / "run")) as run:
+        seen(run, "round  2/")
+        (east,) = [pid for pid, c in here.processes().items() if "/state/east.db" in c]
+        os.kill(east, signal.SIGKILL)
+        seen(run, "model " + long_hash)
+        run.wait(LIMIT_S)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_run_whose_cloud_is_gone_is_continued_by_the_same_command(
+    here: Engine, long_hash: str, tmp_path: Path
+) -> None:
+    """The cloud's SuperLink is killed, and its ServerApp ends with it."""
+    out = str(tmp_path / "run")
+    with here.run(**LONG, out=out) as run:
+        seen(run, "round  2/")
+        (cloud,) = [pid for pid, c in here.processes().items() if "/state/cloud.db" in c]
+        os.kill(cloud, signal.SIGKILL)
+        assert run.wait(LIMIT_S) != 0
+    done = len(metrics(tmp_path / "run"))
+    wait_until(lambda: here.is_listening("cloud"))  # `flower up` has restarted it
+    with here.run(**LONG, out=out) as run:
+        seen(run, "model " + long_hash)
+        run.wait(LIMIT_S)
+    assert 0 < done < 90 and len(metrics(tmp_path / "run")) == 90
 
 
 def number_of(run: subprocess.Popen[str]) -> str:
@@ -182,14 +220,11 @@ def at_work(here: Engine) -> list[str]:
 
 
 def kill(here: Engine, program: str, name: str) -> None:
-    """Kill a node's SuperNode, or the ClientApp that it runs."""
+    """Kill a node's SuperNode, or the ClientApp that it runs; return when that has ended."""
     nodes = {pid: c for pid, c in here.processes().items() if "flower-supernode" in c}
     (supernode,) = [pid for pid, command in nodes.items() if f'name="{name}"' in command]
-    if program == "flower-supernode":
-        os.kill(supernode, signal.SIGKILL)
-        return
-    for pid, command in here.processes().items():
-        if program in command and supernode in ancestors(pid):
-            os.kill(pid, signal.SIGKILL)
-            return
-    raise AssertionError(f"{name} runs no ClientApp")
+    apps = [pid for pid, command in here.processes().items() if "flwr-clientapp" in command]
+    own_apps = [pid for pid in apps if supernode in ancestors(pid)]
+    assert own_apps, f"{name} runs no ClientApp"
+    os.kill(supernode if program == "flower-supernode" else own_apps[0], signal.SIGKILL)
+    wait_gone(own_apps)  # a ClientApp trains on for some seconds without its SuperNode
