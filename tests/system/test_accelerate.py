@@ -192,7 +192,7 @@ def test_the_metrics_are_those_of_flowers_own_runtime(app: Path, tmp_path: Path)
     both learn, but the first models are rounded at random, by ids that Flower draws for nodes."""
     ours, _ = run_app(app, 2, tmp_path, "num-server-rounds=3")
     results = tmp_path / "theirs.json"
-    with flower(tmp_path, nodes=2) as environment:
+    with flower(tmp_path, nodes=2, is_hurried=True) as environment:
         config = f'results="{results}" num-server-rounds=3'
         command = [tool("flwr"), "run", str(app), "here", "--stream", "--run-config", config]
         done = subprocess.run(

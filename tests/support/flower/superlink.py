@@ -10,9 +10,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from hierfl.deploy.flower.programs import write_program_wrappers
+from hierfl.deploy.flower.up import PRELOADED_MODULES
+from hierfl.process.manager import ProcessManager
+from tests.support.flower.engine import HURRIED_PATH
 from tests.support.machines.ports import reserve_ports
 from tests.support.nodes.harness import ENVIRONMENT
-from tests.support.waiting.events import wait_for_port
+from tests.support.waiting.events import wait_for_port, wait_until
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "flower-app"
 
@@ -23,10 +27,11 @@ def tool(name: str) -> str:
 
 
 @contextmanager
-def flower(tmp_path: Path, nodes: int) -> Iterator[dict[str, str]]:
+def flower(tmp_path: Path, nodes: int, *, is_hurried: bool = False) -> Iterator[dict[str, str]]:
     """Start a SuperLink and SuperNodes; yield the environment in which `here` is their name.
 
-    Without nodes, the SuperLink runs Flower's simulation.
+    Without nodes, the SuperLink runs Flower's simulation. `is_hurried` is not for benchmarks: the
+    process for each message is then a fork that has PyTorch, and `hurried_flower` shortens pauses.
     """
     home = tmp_path / "flower"
     home.mkdir()
@@ -40,6 +45,13 @@ def flower(tmp_path: Path, nodes: int) -> Iterator[dict[str, str]]:
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
     }
     with ExitStack() as running, (home / "log").open("wb") as log:
+        if is_hurried:
+            wrappers = write_program_wrappers(home)
+            environment["PATH"] = f"{wrappers}:{environment['PATH']}"
+            environment["PYTHONPATH"] = HURRIED_PATH
+            imports = [*PRELOADED_MODULES, "torch", "torch._dynamo", "sklearn.datasets"]
+            fork_server = running.enter_context(ProcessManager(imports, environment))
+            fork_server.send_setup_request({"listen": str(wrappers)})
 
         def start(*command: str) -> None:
             process = subprocess.Popen(
@@ -56,6 +68,8 @@ def flower(tmp_path: Path, nodes: int) -> Iterator[dict[str, str]]:
             *([] if nodes else ["--simulation"]),
         )
         wait_for_port(port)
+        if is_hurried:  # until then, the wrappers start new Pythons
+            wait_until((wrappers / "socket").exists)
         for index in range(nodes):
             start(
                 tool("flower-supernode"),
