@@ -21,7 +21,6 @@ from hierfl import run
 from hierfl.preflight.describe import print_config_summary
 from tests.support.nodes import warm_start
 from tests.support.nodes.harness import hierfl, summary
-from tests.support.nodes.warm_parent import start_warm_parent
 from tests.support.suite.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
 
 
@@ -53,6 +52,8 @@ CASES = {
 @pytest.fixture(scope="module")
 def warm_folder() -> Iterator[Path]:
     """One network for all cases, with a warm parent of its own: a fork stays in its parent's."""
+    from tests.support.nodes.warm_parent import start_warm_parent  # only Linux can import it
+
     with enter_network_namespace(), start_warm_parent() as folder:
         yield folder
 
