@@ -106,9 +106,14 @@ def test_a_run_without_any_vote_says_so(tmp_path):
     ("option", "text"), [("--processes=2", "share a process"), ("--edges=2", "would bypass")]
 )
 def test_shared_processes_and_privacy_are_refused(tmp_path, has_line, option, text):
-    for file in ["line"] * has_line + ["private"] * ("edges" in option):
-        (tmp_path / file).touch()
-    done = run_app(tmp_path, option, *["--vote"] * (not has_line))
+    options = [option]
+    if has_line:
+        (tmp_path / "line").touch()
+    else:
+        options.append("--vote")
+    if "edges" in option:
+        (tmp_path / "private").touch()
+    done = run_app(tmp_path, *options)
     assert done.returncode == (1 if has_line else 2) and text in " ".join(done.stderr.split())
     assert not [*tmp_path.glob("voters-*")]
 

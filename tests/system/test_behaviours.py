@@ -192,7 +192,10 @@ def play_table(way, names=BEHAVIOURS, visible_clients=CLIENTS, **server_options)
         ]
         server.result(LIMIT_S)
         errors = [type(error) for client in clients if (error := client.exception(LIMIT_S))]
-    assert errors == [LookupError] * ("one raises" in seen)
+    if "one raises" in seen:
+        assert errors == [LookupError]
+    else:
+        assert not errors
     return seen
 
 

@@ -76,7 +76,10 @@ if IS_OLDER:
     client = ClientApp(lambda context: Client(context).to_client())
     server = ServerApp(server_fn=make_components)
 else:
-    client = ClientApp(mods=[hierfl.flower.onebit()] * COMPRESSES)
+    mods = []
+    if COMPRESSES:
+        mods.append(hierfl.flower.onebit())
+    client = ClientApp(mods=mods)
     client.train()(train)
     server = ServerApp()
     server.main()(main)
