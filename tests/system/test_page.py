@@ -45,7 +45,7 @@ def test_a_browser_sees_the_run_a_killed_device_and_a_killed_cloud(tmp_path: Pat
     out = tmp_path / "run"
     with chromium() as tab, started("run", *TINY, *ROUNDS, "--page", "--out", str(out)) as run:
         url = address(run)
-        tab.open(url)
+        tab.open(url, is_still=True)
         tab.wait_for("rows.length > 3")
         tab.wait_for("now.phase === 'training' && $('tree').textContent.includes('voted')")
 
@@ -171,9 +171,7 @@ def test_the_end_of_a_run_stays_on_the_screen_at_any_width_and_theme(tmp_path: P
     rounds = ["--set", "algorithm.rounds=300", "--page", "--out", str(out)]
     with chromium() as tab, started("run", *TINY, *rounds) as run:
         url = address(run)
-        tab.open(url)
-        still = [{"name": "prefers-reduced-motion", "value": "reduce"}]
-        tab.call("Emulation.setEmulatedMedia", features=still)  # without a GPU, motion takes a core
+        tab.open(url, is_still=True)
         tab.wait_for("rows.length > 0")
         _, errors = run.communicate(timeout=LIMIT_S)
         assert run.returncode == 0, errors
@@ -225,7 +223,7 @@ def test_the_page_kills_a_device_and_cuts_a_link_and_the_bits_stay(tmp_path: Pat
     with chromium() as tab, started("run", *rounds, *options, "--out", str(out)) as run:
         url = address(run)
         assert "?token=" in url
-        tab.open(url)
+        tab.open(url, is_still=True)
         tab.wait_for("rows.length > 3 && !$('controls').hidden")
         press(tab, "kill", "west-0")
         tab.wait_for("$('said').innerText.trim() === 'west-0: was killed'")

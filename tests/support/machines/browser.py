@@ -62,8 +62,10 @@ class Tab:
                 result: dict[str, Any] = answer.get("result", {})
                 return result
 
-    def open(self, url: str, width: int = 1280, theme: str = "light") -> None:
-        """Open a page."""
+    def open(
+        self, url: str, width: int = 1280, theme: str = "light", *, is_still: bool = False
+    ) -> None:
+        """Open a page; if `is_still`, without its animations, which take a core without a GPU."""
         self.call(
             "Emulation.setDeviceMetricsOverride",
             width=width,
@@ -71,10 +73,10 @@ class Tab:
             deviceScaleFactor=1,
             mobile=width < 600,
         )
-        self.call(
-            "Emulation.setEmulatedMedia",
-            features=[{"name": "prefers-color-scheme", "value": theme}],
-        )
+        features = [{"name": "prefers-color-scheme", "value": theme}]
+        if is_still:
+            features.append({"name": "prefers-reduced-motion", "value": "reduce"})
+        self.call("Emulation.setEmulatedMedia", features=features)
         self.call("Page.navigate", url=url)
 
     def reload(self) -> None:
