@@ -29,6 +29,9 @@ from tests.support.waiting.events import LIMIT_S
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 
+SMALL_TREE = "edges=[{name: east, devices: 2}]"
+"""There is no fork server on macOS, so each node imports its packages."""
+
 
 def on_macos(folder: Path, *program: str) -> str:
     """Run a program to its end; return what it prints."""
@@ -80,7 +83,7 @@ def test_the_doctor_runs_on_macos(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_processes_and_one_process_end_with_the_same_model(tmp_path: Path) -> None:
-    sets = [*DIGITS, "--set", "model=mlp", "--set", "algorithm.rounds=2"]
+    sets = [*DIGITS, "--set", SMALL_TREE, "--set", "model=mlp", "--set", "algorithm.rounds=2"]
     for runtime in ("process", "memory"):
         on_macos(tmp_path, *command("run", *sets, "--set", f"runtime={runtime}", "--out", runtime))
     hashes = {summary(tmp_path / name)["model_sha256"] for name in ("process", "memory")}
@@ -97,7 +100,7 @@ def test_a_flower_app_runs_on_macos(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_experiments_run_on_macos(tmp_path: Path) -> None:
-    sets = [*TINY, "--set", "algorithm.rounds=1"]
+    sets = [*TINY, "--set", SMALL_TREE, "--set", "algorithm.rounds=1"]
     given = ["--algorithms", "ef-lion", "--seeds", "1,2", "--splits", "iid", "--jobs", "2"]
     on_macos(tmp_path, *command("compare", *given, *sets, "--out", "results"))
     assert len([*tmp_path.glob("results/*/summary.json")]) == 2
@@ -107,6 +110,7 @@ def test_experiments_run_on_macos(tmp_path: Path) -> None:
 def test_a_script_without_a_guard(tmp_path: Path) -> None:
     """Python's own way to start processes there would run the script again in each."""
     sets = "'data.dataset=tests.support.samples.tiny:load', 'model=mlp', 'algorithm.rounds=1'"
+    sets += ", 'edges=[{name: east, devices: 1}]'"
     script = tmp_path / "script.py"
     script.write_text(
         f"import hierfl\nfrom hierfl import load_config\nprint('begin')\n"
