@@ -30,8 +30,9 @@ CHAIN = {"hub": ["cloud"], "kitchen": ["east"], "attic": ["east-0"]}
 
 
 @pytest.fixture
-def lab(tmp_path: Path) -> Iterator[Lab]:
-    with Lab(tmp_path, ["hub", "kitchen", "attic"]) as lab:
+def lab(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Lab]:
+    is_warm = "cold_start" not in request.keywords
+    with Lab(tmp_path, ["hub", "kitchen", "attic"], is_warm=is_warm) as lab:
         yield lab
 
 
@@ -102,6 +103,7 @@ def test_three_machines(lab: Lab, tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.cold_start  # an app's packages are imported within the sandbox, with their own threads
 @pytest.mark.parametrize("vote", [None, True])
 def test_a_flower_app_on_three_machines(lab: Lab, tmp_path: Path, vote: bool | None) -> None:
     shutil.copytree(ROOT / "examples/flower-app", tmp_path / "app")
