@@ -7,7 +7,7 @@ import json
 import pytest
 
 from hierfl.runs.adaptation_record import format_adaptation_lines
-from tests.support.flower.engine import TINY, engine, seen
+from tests.support.flower.engine import TINY, hurried_engine, seen
 from tests.support.machines.browser import chromium
 from tests.support.nodes.failover_site import WAIT_S, open_site
 from tests.support.nodes.harness import address, hierfl, started, summary
@@ -122,7 +122,7 @@ def test_devices_adapt_on_flowers_engine(tmp_path):
     out = tmp_path / "run"
     keys = {"model": "linear", "devices": 2, "algorithm.rounds": 2}
     with (
-        engine(tmp_path / "home", "--set", "edges.0.devices=1") as here,
+        hurried_engine(tmp_path / "home", "--set", "edges.0.devices=1") as here,
         here.run(**TINY | keys, topology="adapt: {steps: 20}", out=str(out)) as run,
     ):
         seen(run, "% when training alone")
