@@ -164,7 +164,7 @@ def test_a_device_that_dozes_at_the_end_gets_the_model_or_says_so(
     # none; with the long one, gRPC drops it if a write to the closed socket comes before the read.
     nodes.start("a", fault="sleep", options=("--set=quorum.round_timeout=45",))
     nodes.start("west", "b", "c")
-    nodes.start("east", options=("--stay",) * stays)
+    nodes.start("east", options=("--stay",) if stays else ())
     nodes.start("cloud")
     nodes.wait_for("east.log", "the run is over")
     nodes.wake()

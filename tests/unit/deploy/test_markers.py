@@ -78,7 +78,9 @@ def test_deploy(project, layout, capsys) -> None:
     # Unlike a built-in reader, a loader may look for a node's data beside itself.
     config = load_config(project.topology, [] if project.is_app else ["data.dataset=marked:load"])
     fleet = HostFleet(config, project.hosts, topology=project.topology)
-    kinds = ["key", "settings"] + ["data"] * (layout not in ("flat", "app"))
+    kinds = ["key", "settings"]
+    if layout not in ("flat", "app"):
+        kinds.append("data")
     for state in fleet.desired_states:
         found = project.find_markers(entry.content or b"" for entry in state.entries)
         assert found == project.list_allowed(state.host.nodes, *kinds)

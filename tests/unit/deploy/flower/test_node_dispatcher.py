@@ -49,7 +49,9 @@ class Refusing(Busy):
 
     def push_messages(self, messages: list[Any]) -> list[str]:
         sizes = [message.metadata.dst_node_id for message in messages]
-        return ["" if size == 2 else str(size) for size in sizes] if sum(sizes) < 5 else []
+        if sum(sizes) >= 5:
+            return []
+        return ["" if size == 2 else str(size) for size in sizes]
 
 
 def test_refused_messages_fail_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:

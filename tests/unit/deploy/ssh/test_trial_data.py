@@ -81,7 +81,10 @@ def test_a_built_in_data_set_is_copied_once_if_the_host_lacks_it(hierfl, monkeyp
     monkeypatch.setenv("HIERFL_DATA", "sets")
     monkeypatch.setattr(dataset_sources, "SYSTEM_DATASETS_FOLDER", Path("none").absolute())
     names = [f"{stem}.gz" for stem in dataset_sources.IDX_STEMS]
-    for folder in ("sets/mnist", *["lab/state/data/MNIST/raw"] * is_there):
+    folders = ["sets/mnist"]
+    if is_there:
+        folders.append("lab/state/data/MNIST/raw")
+    for folder in folders:
         write_files(*(f"{folder}/{name}" for name in (*names, "private.txt")))
     done = hierfl(*SWEEP, *HOSTS, "--set", "data.dataset=mnist")
     assert done.code == 0 and done.out.count("copying data") == (not is_there)
