@@ -231,7 +231,7 @@ def test_a_run_that_diverges_does_not_end_the_search(hierfl: Run, tree: Path) ->
 @pytest.mark.slow
 def test_the_cloud_s_data_are_a_test_set_too(hierfl: Run, tree: Path) -> None:
     Path("spoilt.py").write_text(
-        "from tests.system import tiny\n\n"
+        "from tests.support.samples import tiny\n\n"
         "def load(role):\n"
         "    inputs, labels = tiny.load()[0]\n"
         "    return (inputs, 1 - labels if role == 'cloud' else labels), None\n"
