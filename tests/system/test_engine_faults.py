@@ -8,6 +8,7 @@ import signal
 import subprocess
 import threading
 from collections.abc import Iterator
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -151,8 +152,10 @@ def test_a_device_that_crashes_rejoins_and_a_stopped_run_ends_everywhere(
 ) -> None:
     """A killed ClientApp and a restarted SuperNode are sent for again; `flwr stop` reaches all."""
     out = tmp_path / "run"
-    with here.run(**ENDLESS, out=str(out)) as run:
+    with here.run(**ENDLESS, out=str(out)) as run, ExitStack() as after_failure:
         number = number_of(run)
+        # The next tests use this engine too, and would have to compete with an endless run.
+        after_failure.callback(here.flwr, "stop", number, "cloud")
         seen(run, "round       2/")
         drain = threading.Thread(target=run.stdout.read, daemon=True)  # type: ignore[union-attr]
         drain.start()
@@ -161,6 +164,7 @@ def test_a_device_that_crashes_rejoins_and_a_stopped_run_ends_everywhere(
             kill(here, what, "east-1")
             before = len(metrics(out))
             wait_until(partial(lambda before: len(metrics(out)) > before + 2, before), LIMIT_S)
+        after_failure.pop_all()
         stop(here, number)
 
 

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import socket
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 LIMIT_S = 90
 """Seconds that no single wait in a test exceeds, unless the test names another limit."""
+
+LINE_LIMIT_S = 600
+"""Seconds until a line must be printed, which may follow many rounds."""
 
 SHORTEST_PAUSE_S = 0.005
 LONGEST_PAUSE_S = 0.5
@@ -25,13 +29,20 @@ def wait_until(condition: Callable[[], object], limit: float = LIMIT_S) -> None:
         time.sleep(min(SHORTEST_PAUSE_S + waited_s / 10, LONGEST_PAUSE_S))
 
 
-def line_with(process: subprocess.Popen[str], text: str) -> str:
-    """Wait for a line of standard output that contains `text`."""
+def line_with(process: subprocess.Popen[str], text: str, limit: float = LINE_LIMIT_S) -> str:
+    """Wait for a line of standard output that contains `text`; at the limit, kill the process."""
     assert process.stdout is not None
-    for line in process.stdout:
-        if text in line:
-            return line
-    raise AssertionError(f"it ended without a line that has {text!r}")
+    # Only the end of the process interrupts a read, since pytest's timeout reaches no other thread.
+    killer = threading.Timer(limit, process.kill)
+    killer.start()
+    try:
+        for line in process.stdout:
+            if text in line:
+                return line
+    finally:
+        killer.cancel()
+        killer.join()
+    raise AssertionError(f"no line had {text!r} before the process ended, or within {limit:g} s")
 
 
 def wait_gone(pids: Sequence[int], limit: float = LIMIT_S) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
@@ -16,8 +16,8 @@ class SideBySide:
     """A decorator: the first of its tests runs all selected ones in threads, each reports its own.
 
     The first test thus has the time and the output of all. A test must leave this process as it is,
-    such as its folder and environment. Its first argument comes from `set_up`; the others are
-    parameters, or fixtures of the whole module.
+    such as its folder and environment, and each of its waits needs a limit. Its first argument
+    comes from `set_up`; the others are parameters, or fixtures of the whole module.
 
     Args:
         at_once: the most tests that run at a time.
@@ -47,12 +47,18 @@ class SideBySide:
 
     def _run_all(self, request: pytest.FixtureRequest) -> None:
         folders = request.getfixturevalue("tmp_path_factory")
-        with ThreadPoolExecutor(self._at_once) as threads:
+        threads = ThreadPoolExecutor(self._at_once)
+        try:
             for item in request.session.items:
                 if body := self._bodies.get(getattr(item, "function", None)):
                     arguments = _collect_arguments(body, item, request)
                     folder = folders.mktemp(body.__name__[:30])
                     self._outcomes[item] = threads.submit(self._run, body, folder, arguments)
+            wait(self._outcomes.values())
+        finally:
+            # A timeout or Ctrl-C interrupts only this thread. The tests that have begun end by
+            # their own limits and clean up; the others must not start beside later files.
+            threads.shutdown(cancel_futures=True)
 
     def _run(self, body: Callable, folder: Path, arguments: dict[str, object]) -> None:
         with self._set_up(folder) as first:
