@@ -65,6 +65,7 @@ def scripts(tmp_path):
 
 @pytest.mark.system
 @pytest.mark.slow
+@pytest.mark.cold_start  # the scripts import Flower and hierfl in their own order
 def test_with_an_edge_scripts_have_flowers_result(scripts):
     output, one_bit = scripts.train(scripts.start_edge())
     assert "the edges average" in output and "bits per coordinate" in output

@@ -141,6 +141,7 @@ assert deploy.flower.edge_tier.__spec__.name == "hierfl.deploy.flower.edge_tier"
 
 
 @pytest.mark.medium
+@pytest.mark.cold_start  # the program imports a role before hierfl
 def test_the_roles_can_be_imported_by_their_former_names(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(FORMER)
     done = run([sys.executable], "program.py", cwd=tmp_path)

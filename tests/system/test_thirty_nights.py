@@ -41,7 +41,7 @@ FAULTS = {
     20: "a torn line",
 }
 
-COLD_NIGHTS = {1, 3, 4, 5, 6, 7, 12, 29, 30}
+COLD_NIGHTS = {1, 3, 4, 5, 6, 7, 11, 12, 28, 29, 30}
 """After these nights, a new Python waits for the next run, as on a Pi, and its memory is checked.
 
 They include each fault that hurts a node. After the others a fork waits, since imports are most of

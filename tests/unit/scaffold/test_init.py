@@ -90,7 +90,7 @@ def test_each_task_learns_and_reports_metrics(task: str, monkeypatch: pytest.Mon
     # Only the short run adapts the model and has threads. Adapting takes longer than the rounds,
     # and threads wait for each other while other tests use the cores.
     for rounds, savings in ((1, ["adapt.steps=2"]), (12, ["adapt=null", "threads=1"])):
-        keys = ["runtime=memory", "algorithm.batch_size=16", f"algorithm.rounds={rounds}", *savings]
+        keys = ["runtime=memory", f"algorithm.rounds={rounds}", *savings]
         sets = [f"--set={key}" for key in keys]
         assert run("run", "topology.yaml", "--out", f"runs/{rounds}", *sets) == 0
         lines = Path(f"runs/{rounds}/metrics.jsonl").read_text().splitlines()
