@@ -116,6 +116,10 @@ def make_topology(problem: Problem, folder: Path, boards: Sequence[str] = ()) ->
     if problem.task == "reconstruction":
         dotted["model"] = {"autoencoder": {"hidden": [32]}}
         dotted["algorithm.lr"] *= _choose_reconstruction_rate_factor(problem)
+        if problem.window > 1:
+            # A window has three times the outputs. In 80 steps, plain PyTorch's SGD on the pooled
+            # windows only reaches the limit of quality, and so would leave no room for any feature.
+            dotted["algorithm.rounds"] *= 2
     for name, value in case.items():
         dotted |= FEATURES[name].values[value]
     if is_masked(case) and "mobility" in dotted:
