@@ -410,8 +410,10 @@ class TrainingDevice(RoundFollower):
         """Repeat a finished round, which restores the state at its end.
 
         Raises:
-            PayloadError: if a decision is malformed or missing.
+            PayloadError: if a decision is malformed or missing, or a step is not one of a round's.
         """
+        for step in redo.answered_steps:
+            check_round_and_step(round_, self._total_rounds, step, self._max_steps)
         last_step = len(redo.decisions) + 1 if self._has_round_time else self._max_steps
         decisions = redo.decisions
         if self._counts_late_ballots:

@@ -288,6 +288,14 @@ class Asked:
         return [self.answered(self.frame(what, round_)) for what in (WHOLE, FIRST_VOTE, VOTE)]
 
 
+@pytest.mark.parametrize("step", [0, 2**32, 2**63 - 1])
+def test_a_device_refuses_to_redo_a_step_that_no_round_has(step: int) -> None:
+    device = Asked()
+    redo = Redo(30, 3, [SIGNS] * 3, answered_steps=[step, 1])
+    said = device.answered(device.frame(redo, 1))
+    assert isinstance(said, pb.Failure) and f"step {step} of" in said.reason
+
+
 def test_a_device_answers_rightly_whatever_it_was_asked_before(mutator: Mutator) -> None:
     device = Asked()
     expected = {round_: Asked().right(round_) for round_ in (1, 2)}
