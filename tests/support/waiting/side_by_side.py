@@ -17,7 +17,8 @@ class SideBySide:
 
     The first test thus has the time and the output of all. A test must leave this process as it is,
     such as its folder and environment, and each of its waits needs a limit. Its first argument
-    comes from `set_up`; the others are parameters, or fixtures of the whole module.
+    comes from `set_up`; the others are parameters, or fixtures of the whole module. A mark cannot
+    skip one of the tests, since pytest reads the mark only when the test's turn comes.
 
     Args:
         at_once: the most tests that run at a time.
@@ -51,6 +52,8 @@ class SideBySide:
         try:
             for item in request.session.items:
                 if body := self._bodies.get(getattr(item, "function", None)):
+                    marks = {mark.name for mark in item.own_markers}
+                    assert not marks & {"skip", "skipif"}, f"call pytest.skip within {item.name}"
                     arguments = _collect_arguments(body, item, request)
                     folder = folders.mktemp(body.__name__[:30])
                     self._outcomes[item] = threads.submit(self._run, body, folder, arguments)
