@@ -23,7 +23,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.common.process_memory import pss
-from tests.support.flower.engine import Engine, ancestors, engine, seen
+from tests.support.flower.engine import Engine, ancestors, engine
 from tests.support.nodes.harness import nodes, started
 from tests.support.waiting.events import line_with
 
@@ -73,7 +73,7 @@ def in_processes(out: Path) -> dict[str, float]:
     with started("run", *TREE, *sets, "--out", str(out)) as run:
         line_with(run, "hier-signsgd with cnn")
         first = time.monotonic() - begin
-        line_with(run, "round 10/")
+        line_with(run, "round 10/", limit=3600)
         roles = {pid: command.split()[1] for pid, command in nodes(out).items()}
         memory = per_role(roles)
         run.communicate()
@@ -85,10 +85,10 @@ def on_the_engine(here: Engine, out: Path, keys: dict[str, Any]) -> dict[str, fl
     begin = time.monotonic()
     memory = {}
     with here.run(**keys, devices=DEVICES, out=str(out)) as run:
-        seen(run, "hier-signsgd with cnn")
+        line_with(run, "hier-signsgd with cnn")
         first = time.monotonic() - begin
         if keys["algorithm.rounds"] > 10:
-            seen(run, "round 10/")
+            line_with(run, "round 10/", limit=3600)
             memory = per_role(roles_of(here))
         threading.Thread(target=run.stdout.read, daemon=True).start()  # type: ignore[union-attr]
         run.wait()

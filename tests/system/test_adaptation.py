@@ -7,11 +7,11 @@ import json
 import pytest
 
 from hierfl.runs.adaptation_record import format_adaptation_lines
-from tests.support.flower.engine import TINY, hurried_engine, seen
+from tests.support.flower.engine import TINY, hurried_engine
 from tests.support.machines.browser import chromium
 from tests.support.nodes.failover_site import WAIT_S, open_site
 from tests.support.nodes.harness import address, hierfl, started, summary
-from tests.support.waiting.events import wait_until
+from tests.support.waiting.events import line_with, wait_until
 from tests.truth.sites import draw_rows, make_site_topology, read_description, write_rows
 
 TASK = """
@@ -125,7 +125,7 @@ def test_devices_adapt_on_flowers_engine(tmp_path):
         hurried_engine(tmp_path / "home", "--set", "edges.0.devices=1") as here,
         here.run(**TINY | keys, topology="adapt: {steps: 20}", out=str(out)) as run,
     ):
-        seen(run, "% when training alone")
+        line_with(run, "% when training alone")
         run.wait(WAIT_S)
     assert sum(summary(out)["adaptation"]["uses"].values()) == 2
     descriptions = tmp_path.glob("home/**/*-0.model/model.json")

@@ -28,7 +28,6 @@ from tests.support.flower.engine import (
     Engine,
     hurried_engine,
     in_memory,
-    seen,
 )
 from tests.support.machines.otlp_collector import collector, points
 from tests.support.nodes.harness import hierfl, metrics, started, summary
@@ -56,8 +55,8 @@ def test_one_flwr_run_trains_the_whole_tree_over_tls(direct: str, tmp_path: Path
     with collector() as (url, requests), hurried_engine(tmp_path / "home", *secure) as here:
         asked = {"out": str(out), "certs": str(certs), "metrics.otlp": url}
         with here.run(**TINY, **asked) as run:
-            seen(run, "round 4/4")
-            seen(run, "model " + direct)
+            line_with(run, "round 4/4")
+            line_with(run, "model " + direct)
             run.wait(LIMIT_S)
         assert here.status("cloud") == ["finished:completed"]
         assert here.status("east") == here.status("west") == ["finished:completed"]
@@ -73,7 +72,7 @@ def test_a_tree_with_a_region_has_the_bits_of_the_direct_run(tmp_path: Path) -> 
     expected = in_memory(TINY, tmp_path / "memory", "--set", tree)
     with hurried_engine(tmp_path / "home", "--set", tree) as here:
         with here.run(**TINY, out=str(tmp_path / "run")) as run:
-            seen(run, "model " + expected)
+            line_with(run, "model " + expected)
             run.wait(LIMIT_S)
         for superlink in ("cloud", "north", "east", "west", "south"):
             assert here.status(superlink) == ["finished:completed"]
@@ -140,7 +139,7 @@ def test_a_tree_of_machines_that_are_brought_up_one_by_one(tmp_path: Path) -> No
             with engine.run(
                 **TINY | {"edges": 1, "devices": 2}, certs=str(certs), out=str(tmp_path / "run")
             ) as run:
-                seen(run, "model ")
+                line_with(run, "model ")
                 run.wait(LIMIT_S)
             at_the_edge = Engine(tmp_path / "east", None)  # which knows the way to the cloud's
             assert at_the_edge.status("cloud") == ["finished:completed"]
@@ -236,7 +235,7 @@ def test_own_code_travels_with_the_app(here: Engine, tmp_path: Path) -> None:
     expected = str(summary(tmp_path / "memory")["model_sha256"])
     here.app = app
     with here.run(**config, out=str(out)) as run:
-        seen(run, "model " + expected)
+        line_with(run, "model " + expected)
         run.wait(LIMIT_S)
 
 
@@ -253,7 +252,7 @@ def test_a_warm_start_with_a_part_of_the_devices_has_the_same_bits(
     }
     memory = in_memory(again, tmp_path / "memory")
     with here.run(**again, out=str(tmp_path / "run")) as run:
-        seen(run, "model " + memory)
+        line_with(run, "model " + memory)
         run.wait(LIMIT_S)
     wait_until(lambda: "running" not in here.status("east") + here.status("west"))
 
@@ -264,7 +263,7 @@ def test_without_a_port_of_our_own_the_bits_are_the_same(here: Engine, tmp_path:
     short = TINY | {"algorithm.edge_steps": 2, "algorithm.rounds": 2}
     memory = in_memory(short, tmp_path / "memory")
     with here.run(**short, link="flower", out=str(tmp_path / "run")) as run:
-        warning = seen(run, "link = flower: ")
+        warning = line_with(run, "link = flower: ")
         figures = re.search(
             r"about 11 messages .* at least (\S+) s each, (\d+):(\d\d):(\d\d) in total", warning
         )
@@ -272,7 +271,7 @@ def test_without_a_port_of_our_own_the_bits_are_the_same(here: Engine, tmp_path:
         round_s, *clock = map(float, figures.groups())
         assert round_s > 1
         assert np.dot(clock, [3600, 60, 1]) == pytest.approx(11 * round_s, abs=2)
-        seen(run, "model " + memory)
+        line_with(run, "model " + memory)
         run.wait(LIMIT_S)
     wait_until(lambda: "running" not in here.status("east") + here.status("west"))
 
@@ -309,7 +308,7 @@ def test_devices_with_data_of_their_own_enrol_and_train(
     expected = summary(tmp_path / "memory")
     here.app = app
     with here.run(**OWN_DATA, devices=3, link=link, out=str(out)) as run:
-        seen(run, "model " + expected["model_sha256"])
+        line_with(run, "model " + expected["model_sha256"])
         run.wait(LIMIT_S)
     assert summary(out)["mae"] == expected["mae"]
 
@@ -317,12 +316,12 @@ def test_devices_with_data_of_their_own_enrol_and_train(
 @pytest.mark.slow
 def test_the_clouds_error_names_what_is_missing(here: Engine, tmp_path: Path) -> None:
     with here.run(**TINY | {"devices": 4}, wait=60.0, out=str(tmp_path / "a")) as run:
-        seen(run, "only 3 of 4 devices are attached: east 2, west 1")
-        seen(run, "or set a smaller `devices` in the run config")
+        line_with(run, "only 3 of 4 devices are attached: east 2, west 1")
+        line_with(run, "or set a smaller `devices` in the run config")
     with here.run(**TINY | {"algorithm.lr": -1.0}, out=str(tmp_path / "b")) as run:
-        seen(run, "algorithm.lr: ")
+        line_with(run, "algorithm.lr: ")
     with here.run(**TINY | {"data.dataset": "tests.support.samples.tiny:gone"}) as run:
-        seen(run, "has no attribute 'gone'")
+        line_with(run, "has no attribute 'gone'")
 
 
 @pytest.mark.slow
@@ -343,4 +342,4 @@ def test_two_nodes_of_one_name_are_refused(here: Engine, tmp_path: Path) -> None
         listing = ["supernode", "list", "east", "--format", "json"]
         wait_until(lambda: len(json.loads(here.flwr(*listing))["nodes"]) == 3)
         with here.run(**TINY, wait=150.0) as run:
-            seen(run, "there are two nodes with the name east-0")
+            line_with(run, "there are two nodes with the name east-0")

@@ -11,8 +11,8 @@ import pytest
 
 from tests.support.apps.flower_apps import write_app
 from tests.support.apps.stock_apps import APPS, assert_equal, run_app, with_an_edge_tier
-from tests.support.flower.engine import LIMIT_S, Engine, hurried_engine, seen
-from tests.support.waiting.events import wait_until
+from tests.support.flower.engine import LIMIT_S, Engine, hurried_engine
+from tests.support.waiting.events import line_with, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -29,7 +29,7 @@ def test_fedavg_with_a_region_is_flat_fedavg(tmp_path: Path) -> None:
     with hurried_engine(tmp_path / "home", "--set", tree) as here:
         here.app = app
         with here.run(**{"num-server-rounds": 2, "results": str(results)}) as run:
-            seen(run, "Strategy execution finished")
+            line_with(run, "Strategy execution finished")
             run.wait(LIMIT_S)
         links = ("north", "east", "west", "south")
         wait_until(lambda: all(here.status(link) == ["finished:completed"] for link in links))
@@ -53,7 +53,7 @@ def test_flwr_run_with_two_lines_is_the_tree_of_accelerate(here: Engine, tmp_pat
     results = tmp_path / "flwr.json"
     here.app = app
     with here.run(**{"num-server-rounds": 2, "results": str(results)}) as run:
-        seen(run, "Strategy execution finished")
+        line_with(run, "Strategy execution finished")
         run.wait(LIMIT_S)
     wait_until(lambda: "running" not in here.status("east") + here.status("west"))
     assert here.status("east") == here.status("west") == ["finished:completed"]
@@ -83,6 +83,6 @@ def test_a_refused_app_fails_in_flwr_run_with_the_reason(
     here.app = app
     earlier = here.status("cloud")
     with here.run(results="") as run:
-        assert "too small" in seen(run, "hierfl's edge tier refuses this app")
+        assert "too small" in line_with(run, "hierfl's edge tier refuses this app")
         run.communicate(timeout=LIMIT_S)
     assert sorted(here.status("cloud")) == sorted([*earlier, "finished:failed"])

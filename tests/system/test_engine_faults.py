@@ -24,10 +24,9 @@ from tests.support.flower.engine import (
     engine,
     hurried_engine,
     in_memory,
-    seen,
 )
 from tests.support.nodes.harness import metrics, started
-from tests.support.waiting.events import wait_gone, wait_until
+from tests.support.waiting.events import line_with, wait_gone, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 
@@ -58,7 +57,7 @@ def test_a_new_supernode_joins_a_run_and_leaves_it(tmp_path: Path) -> None:
         endless = ENDLESS | {"edges": 1, "devices": 2, "out": str(out)}
         with here.run(**endless) as run:
             number = number_of(run)
-            seen(run, "round       2/")
+            line_with(run, "round       2/")
             drain = threading.Thread(target=run.stdout.read, daemon=True)  # type: ignore[union-attr]
             drain.start()
             with started(*joins, PYTHONPATH=HURRIED_PATH):
@@ -100,7 +99,7 @@ def test_a_new_edge_joins_a_run_and_leaves_it(tmp_path: Path) -> None:
         endless = ENDLESS | {"edges": 1, "devices": 1, "later": "porch", "out": str(out)}
         with here.run(**endless) as run:
             number = number_of(run)
-            seen(run, "round       2/")
+            line_with(run, "round       2/")
             drain = threading.Thread(target=run.stdout.read, daemon=True)  # type: ignore[union-attr]
             drain.start()
             with (
@@ -122,7 +121,7 @@ def test_a_stopped_run_ends_everywhere_without_links_too(tmp_path: Path) -> None
     slow = ENDLESS | {"algorithm.edge_steps": 30, "link": "flower", "wait": 300.0}
     with engine(tmp_path / "home") as here, here.run(**slow, out=str(tmp_path / "run")) as run:
         number = number_of(run)
-        seen(run, "link = flower: ")
+        line_with(run, "link = flower: ")
         drain = threading.Thread(target=run.stdout.read, daemon=True)  # type: ignore[union-attr]
         drain.start()
         log = here.home / "logs" / "supernode-east-0.log"
@@ -156,7 +155,7 @@ def test_a_device_that_crashes_rejoins_and_a_stopped_run_ends_everywhere(
         number = number_of(run)
         # The next tests use this engine too, and would have to compete with an endless run.
         after_failure.callback(here.flwr, "stop", number, "cloud")
-        seen(run, "round       2/")
+        line_with(run, "round       2/")
         drain = threading.Thread(target=run.stdout.read, daemon=True)  # type: ignore[union-attr]
         drain.start()
         # Flower takes a minute to give up on either; in this order, the two minutes overlap.
@@ -175,10 +174,10 @@ def test_a_superlink_that_is_killed_changes_no_bit(
 ) -> None:
     """Its ServerApp, the edge, ends with it; the edge is started again, and its devices follow."""
     with here.run(**LONG, out=str(tmp_path / "run")) as run:
-        seen(run, "round  2/")
+        line_with(run, "round  2/")
         (east,) = [pid for pid, c in here.processes().items() if "/state/east.db" in c]
         os.kill(east, signal.SIGKILL)
-        seen(run, "model " + long_hash)
+        line_with(run, "model " + long_hash)
         run.wait(LIMIT_S)
 
 
@@ -190,21 +189,21 @@ def test_a_run_whose_cloud_is_gone_is_continued_by_the_same_command(
     """The cloud's SuperLink is killed, and its ServerApp ends with it."""
     out = str(tmp_path / "run")
     with here.run(**LONG, out=out) as run:
-        seen(run, "round  2/")
+        line_with(run, "round  2/")
         (cloud,) = [pid for pid, c in here.processes().items() if "/state/cloud.db" in c]
         os.kill(cloud, signal.SIGKILL)
         assert run.wait(LIMIT_S) != 0
     done = len(metrics(tmp_path / "run"))
     wait_until(lambda: here.is_listening("cloud"))  # `flower up` has restarted it
     with here.run(**LONG, out=out) as run:
-        seen(run, "model " + long_hash)
+        line_with(run, "model " + long_hash)
         run.wait(LIMIT_S)
     assert 0 < done < 90 and len(metrics(tmp_path / "run")) == 90
 
 
 def number_of(run: subprocess.Popen[str]) -> str:
     """Return the number of a run that has just been started."""
-    found = re.search(r"started run (\d+)", seen(run, "started run"))
+    found = re.search(r"started run (\d+)", line_with(run, "started run"))
     assert found is not None
     return found[1]
 

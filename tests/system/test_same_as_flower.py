@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 
 from tests.support.apps.stock_apps import APPS, assert_equal, with_an_edge_tier
-from tests.support.flower.engine import LIMIT_S, Engine, hurried_engine, seen
+from tests.support.flower.engine import LIMIT_S, Engine, hurried_engine
 from tests.support.flower.superlink import flower, tool
 from tests.support.nodes.harness import hierfl
+from tests.support.waiting.events import line_with
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -93,7 +94,7 @@ def on_the_engine(here: Engine, place: Path) -> dict[str, Any]:
     with_an_edge_tier(app)
     here.app = app
     with here.run(**config(place / "seen", asks=False)) as run:
-        seen(run, "Strategy execution finished")
+        line_with(run, "Strategy execution finished")
         run.wait(LIMIT_S)
     return found(place / "seen")
 
@@ -139,6 +140,6 @@ def test_on_flowers_engine_noise_that_is_too_small_with_edges_is_refused(
         file.write("\nWRAPPER = DifferentialPrivacyServerSideFixedClipping\n")
     here.app = app
     with here.run(**config(tmp_path / "seen", asks=False)) as run:
-        seen(run, "its noise would be too small")
+        line_with(run, "its noise would be too small")
         run.wait(LIMIT_S)
     assert not [*(tmp_path / "seen").glob("[0-9].json")]

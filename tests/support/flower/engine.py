@@ -154,17 +154,6 @@ def hurried_engine(home: Path, *sets: str) -> AbstractContextManager[Engine]:
     return engine(home, *sets, python_path=HURRIED_PATH)
 
 
-def seen(process: subprocess.Popen[str], text: str) -> str:
-    """Wait for a line of the log."""
-    assert process.stdout is not None
-    lines = []
-    for line in process.stdout:
-        lines.append(line)
-        if text in line:
-            return line
-    raise AssertionError(f"no line has {text!r}:\n{''.join(lines[-40:])}")
-
-
 def ancestors(pid: int) -> list[int]:
     """Return a process's parents, up to the first; up to the last one that is still there.
 

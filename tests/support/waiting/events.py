@@ -6,6 +6,7 @@ import socket
 import subprocess
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -35,14 +36,17 @@ def line_with(process: subprocess.Popen[str], text: str, limit: float = LINE_LIM
     # Only the end of the process interrupts a read, since pytest's timeout reaches no other thread.
     killer = threading.Timer(limit, process.kill)
     killer.start()
+    last_lines: deque[str] = deque(maxlen=40)
     try:
         for line in process.stdout:
             if text in line:
                 return line
+            last_lines.append(line)
     finally:
         killer.cancel()
         killer.join()
-    raise AssertionError(f"no line had {text!r} before the process ended, or within {limit:g} s")
+    problem = f"no line had {text!r} before the process ended, or within {limit:g} s"
+    raise AssertionError(f"{problem}:\n{''.join(last_lines)}")
 
 
 def wait_gone(pids: Sequence[int], limit: float = LIMIT_S) -> None:
