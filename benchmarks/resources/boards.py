@@ -235,15 +235,17 @@ def measure_accuracy(root: Path) -> None:
             )
 
 
-def main(what: str, micropython: str = "micropython", cpython: str = sys.executable) -> None:
+def main(what: str = "", micropython: str = "micropython", cpython: str = sys.executable) -> None:
     micropython = shutil.which(micropython) or micropython
     with tempfile.TemporaryDirectory() as folder:
         if what == "accuracy":
             measure_accuracy(Path(folder))
         elif what == "heap":
             measure_heap(Path(folder), micropython)
-        else:
+        elif what == "speed":
             measure_speed(Path(folder), micropython, cpython)
+        else:
+            sys.exit(__doc__)
 
 
 if __name__ == "__main__":
