@@ -331,6 +331,17 @@ def needs_processes(choices: Pair | Case) -> bool:
     )
 
 
+def depends_on_clock(case: Case) -> bool:
+    """Return whether real time decides how many steps a round has, or in which a ballot counts."""
+    return needs_processes(case) and "on" in (case["round_time"], case["late_ballots"])
+
+
+def remove_processes(case: Case) -> Case:
+    """Return a case without the features that need real processes."""
+    plain = {name: one.plain_value for name, one in FEATURES.items() if one.needs_processes}
+    return {**case, **plain}
+
+
 def describe_case(case: Case) -> str:
     """Return the values that are not plain, as the name of a test."""
     words = [

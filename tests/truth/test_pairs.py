@@ -30,10 +30,12 @@ from tests.truth.covering import build_covering_array
 from tests.truth.features import (
     FEATURES,
     REFUSED,
+    depends_on_clock,
     describe_case,
     make_plain_case,
     needs_processes,
     parse_choices,
+    remove_processes,
 )
 from tests.truth.federation import Launchers, make_topology, train
 from tests.truth.problems import Problem, make_other_notation
@@ -110,6 +112,11 @@ UNSTABLE_CHOICES = parse_choices(
 """With these, a majority vote rests on a few devices that have two classes each."""
 
 
+def train_both_notations(case, folder, launchers):
+    problems = {"first": Problem(case), "second": Problem(case, make_other_notation(case))}
+    return [train(problem, folder / name, launchers) for name, problem in problems.items()]
+
+
 def check_properties(case, folder, launchers, with_onnx=properties.HAS_ONNX):
     if case["alarms"] == "on":  # `predict` then has the alarm's score instead of the error
         problem = Problem(case, make_other_notation(case))
@@ -129,6 +136,10 @@ def check_properties(case, folder, launchers, with_onnx=properties.HAS_ONNX):
         properties.check_reported_metrics(noise)
     try:
         properties.check_easy_problem_is_learnt(plain)
+        if depends_on_clock(case):
+            properties.check_easy_problem_is_learnt(other)
+            # These two runs differ in their steps too. In one process, only the notation differs.
+            plain, other = train_both_notations(remove_processes(case), folder, launchers)
         properties.check_notation_does_not_matter(plain, other)
     except AssertionError:
         if case.items() >= UNSTABLE_CHOICES:
