@@ -153,12 +153,16 @@ def check_adaptation(trained: Trained) -> None:
     rows = _get_device_rows(trained)
     # With `overlap`, devices end with their edge's last model, as the manual says.
     get_model = get_device_model if problem.case["overlap"] == "on" else get_model_for
+    devices = problem.devices
+    if _has_late_device_missed_best_model(trained):
+        *devices, late = devices
+        del rows[late]
     if not is_noisy(problem.case):
-        assert sum(record["uses"].values()) == len(problem.devices)
+        assert sum(record["uses"].values()) == len(devices)
         _check_metrics(trained, record["metrics"]["common"], rows, get_model)
     else:
         assert not (record["metrics"] or record["uses"] or record["samples"])
-    for name in problem.devices:
+    for name in devices:
         chosen = get_chosen_model(trained, name)
         description = json.loads((chosen / "model.json").read_text())
         reported = description["adaptation"]["metrics"]["common"]
@@ -171,6 +175,23 @@ def check_adaptation(trained: Trained) -> None:
                 for model in (chosen, get_device_model(trained, name))
             )
             assert own > common - MAX_QUALITY_GAP, (name, own, common)
+
+
+def _has_late_device_missed_best_model(trained: Trained) -> bool:
+    """Return whether the late device has joined after the round that began with the best model.
+
+    That device adapts the model only after the run, when its edge offers it. The summary then
+    lacks the device, and says so. How late the device is depends on the machine's speed.
+    """
+    problem = trained.problem
+    run = trained.run
+    if problem.case["joining"] == "off" or "best" not in run.summary:
+        return False
+    later_rounds = [line for line in run.metrics if line["round"] > run.summary["best"]["round"]]
+    was_absent = bool(later_rounds) and problem.devices[-1] in later_rounds[0].get("absent", ())
+    # A device that joins within that round is absent from it too, but gets its model.
+    counted = sum(run.summary["adaptation"]["uses"].values())
+    return was_absent and counted == len(problem.devices) - 1
 
 
 def _check_metrics(
