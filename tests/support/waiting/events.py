@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import socket
 import subprocess
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
+
+from hierfl.process.ports import is_port_listening
 
 LIMIT_S = 90
 """Seconds that no single wait in a test exceeds, unless the test names another limit."""
@@ -51,11 +52,7 @@ def line_with(process: subprocess.Popen[str], text: str, limit: float = LINE_LIM
 
 def wait_gone(pids: Sequence[int], limit: float = LIMIT_S) -> None:
     """Wait until processes, which need not be our children, have ended."""
-    for pid in pids:
-        end = time.monotonic() + limit
-        while _is_running(pid):
-            assert time.monotonic() < end, f"process {pid} is still there"
-            time.sleep(0.05)
+    wait_until(lambda: not any(map(_is_running, pids)), limit)
 
 
 def _is_running(pid: int) -> bool:
@@ -68,12 +65,4 @@ def _is_running(pid: int) -> bool:
 
 def wait_for_port(port: int) -> None:
     """Wait until a server listens at a port of this machine."""
-
-    def can_connect() -> bool:
-        try:
-            socket.create_connection(("127.0.0.1", port)).close()
-        except ConnectionRefusedError:
-            return False
-        return True
-
-    wait_until(can_connect)
+    wait_until(lambda: is_port_listening("127.0.0.1", port))
