@@ -154,7 +154,8 @@ class RoundFollower(ABC):
             The round of this node's children that started from the best model; 0: unknown.
         """
         if best > self._total_rounds + 1:
-            return self._to_checkpoint_round(best)
+            # All such rounds mean the same, and a region's multiple of a huge one fits no goodbye.
+            return self._to_checkpoint_round(self._total_rounds + 2)
         if best:
             self._best = self._to_checkpoint_round(best)
         return self._best

@@ -39,3 +39,10 @@ def test_all_keep_the_best_model(tree: str, best: int, tmp_path: Path) -> None:
         device.restore_best_base()
         kept = made.inner[edge].load_trained_model()
         assert kept is not None and np.array_equal(made.trainers[name].model.weights, kept.weights)
+
+
+@pytest.mark.parametrize("best", [4, 2**32 - 1])
+def test_a_region_passes_on_a_round_after_the_run_that_fits_a_goodbye(best: int) -> None:
+    made = toy(["algorithm.rounds=2", REGION])
+    final_round_below = 2 * 3 + 1
+    assert final_round_below < made.inner["region"].pin_best_round(best) < 2**32
