@@ -140,6 +140,7 @@ def check_properties(case, folder, launchers, with_onnx=properties.HAS_ONNX):
             properties.check_easy_problem_is_learnt(other)
             # These two runs differ in their steps too. In one process, only the notation differs.
             plain, other = train_both_notations(remove_processes(case), folder, launchers)
+            properties.check_easy_problem_is_learnt(plain)
         properties.check_notation_does_not_matter(plain, other)
     except AssertionError:
         if case.items() >= UNSTABLE_CHOICES:

@@ -52,7 +52,11 @@ def line_with(process: subprocess.Popen[str], text: str, limit: float = LINE_LIM
 
 def wait_gone(pids: Sequence[int], limit: float = LIMIT_S) -> None:
     """Wait until processes, which need not be our children, have ended."""
-    wait_until(lambda: not any(map(_is_running, pids)), limit)
+    try:
+        wait_until(lambda: not any(map(_is_running, pids)), limit)
+    except AssertionError as error:
+        error.add_note(f"these processes are still there: {[*filter(_is_running, pids)]}")
+        raise
 
 
 def _is_running(pid: int) -> bool:
