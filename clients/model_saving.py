@@ -28,7 +28,8 @@ class DeviceModelSaver:
         access: how the devices reach the edges that offer a missed model.
         state: the folder of the devices' checkpoints.
         folders: each device's model folder.
-        keep: whether the devices save the model; with `adapt`, they do in any case.
+        keep: whether the devices save the model, and fetch one that they have missed. With `adapt`,
+            they save a model that they hold in any case.
     """
 
     def __init__(
@@ -74,6 +75,10 @@ class DeviceModelSaver:
         device = self._devices[name]
         is_saved = self._adaptation.finish_device(device, best)
         if not self._keeps_model:
+            # The edges of `hierfl run` end with the run, so no node offers a missed model.
+            has_failed_to_adapt = self._config.adapt is not None and not is_saved
+            if has_failed_to_adapt and device.find_outcome(best) is Outcome.MISSED:
+                log.warning("%s has missed the run's model, and so could not adapt it", name)
             device.finish_run()
         elif not device.run_id:
             self.add_late_device(name)

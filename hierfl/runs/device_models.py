@@ -46,9 +46,7 @@ def choose_device_model(folder: Path, name: str, best: bool | None = None) -> Mo
         raise ConfigError(
             "--name",
             f"the model of {name} from {common.folder} is not on this machine",
-            "Devices save their models when the run is finished."
-            if common.is_unfinished
-            else f"On the device's machine, it is the folder .hierfl/{config.name}/{name}.model.",
+            _explain_missing_model(common, config, name),
         )
     own = ModelChoice(own_folder, is_run=False, later_runs=common.later_runs, device=name)
     if best is False and own.read_round() != common.read_round():
@@ -58,6 +56,18 @@ def choose_device_model(folder: Path, name: str, best: bool | None = None) -> Mo
             "Leave out --last (best=False), or train without evaluate.keep_best.",
         )
     return own
+
+
+def _explain_missing_model(run: ModelChoice, config: Config, name: str) -> str:
+    """Return the remedy for a device whose own model of a run is not on this machine."""
+    if run.is_unfinished:
+        return "Devices save their models when the run is finished."
+    remedy = f"On the device's machine, it is the folder .hierfl/{config.name}/{name}.model."
+    if NodeFiles(run.folder / RunFiles.CHECKPOINTS, name).lock.exists():  # the device ran here
+        remedy = f"{name} has missed the model of this run, or has kept a better, earlier one."
+    if config.has_device_models:
+        return remedy
+    return f"{remedy} Without the name, you get the common model, which `hierfl adapt` can adapt."
 
 
 def _find_model_folder(run: Path, config: Config, name: str) -> Path | None:

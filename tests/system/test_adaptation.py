@@ -57,6 +57,74 @@ def test_a_run_ends_without_a_slow_and_a_killed_device(failover, tmp_path):
     assert "adaptation" in read_description(out, "slow")  # it has finished after the run
 
 
+WORSENING_TASK = """
+import os, signal, threading, time
+from pathlib import Path
+import hierfl
+
+def count_rounds():
+    metrics = Path("run/metrics.jsonl")
+    return metrics.read_text().count("\\n") if metrics.exists() else 0
+
+def wait_for_log(text, count):
+    limit = time.monotonic() + 90
+    while Path("run/logs/house.log").read_text().count(text) < count:
+        assert time.monotonic() < limit, f"the edge has not logged {text!r}"
+        time.sleep(0.05)
+
+class Worsening(hierfl.Regression):
+    '''The model improves for about four rounds, and `late` is away from rounds 2 to 7.'''
+
+    def load(self, node):
+        self.name = node.name
+        return super().load(node)
+
+    def loss(self, model, batch):
+        loss = super().loss(model, batch)
+        if not model.training or threading.current_thread().name.startswith("adaptation"):
+            return loss
+        pid = Path("late.pid")
+        if self.name == "late" and count_rounds() >= 1 and not pid.exists():
+            pid.write_text(str(os.getpid()))
+            os.kill(os.getpid(), signal.SIGSTOP)
+        if self.name == "a" and count_rounds() >= 2:
+            wait_for_log("late disconnected", 1)
+        if self.name == "a" and count_rounds() >= 7:
+            os.kill(int(pid.read_text()), signal.SIGCONT)
+            wait_for_log("late connected", 2)
+        return loss if count_rounds() < 4 else -loss
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_launched_device_that_missed_the_best_model_says_so(tmp_path):
+    (tmp_path / "worsening.py").write_text(WORSENING_TASK)
+    names = ["a", "b", "late", "cloud"]
+    rows = {name: draw_rows(seed, 100, [1, 1], "regression") for seed, name in enumerate(names)}
+    write_rows(tmp_path / "data" / "cloud", rows.pop("cloud"))
+    make_site_topology(tmp_path, rows).replace(
+        "algorithm.rounds=10",
+        "algorithm.lr=0.001",
+        "adapt.steps=10",
+        task="worsening:Worsening",
+        runtime="process",
+        evaluate={"at": "cloud", "keep_best": True},
+        quorum={"devices": 0.6, "max_missed": 1, "heartbeat": 3},
+    ).save(tmp_path / "tree.yaml")
+    done = hierfl("run", "tree.yaml", "--out", "run", cwd=tmp_path, timeout=500)
+    assert done.returncode == 0, done.stderr
+    assert "no comparison from 1 of 3 devices" in done.stdout
+    assert "late has missed the run's model" in (tmp_path / "run/logs/late.log").read_text()
+    assert "has missed" not in (tmp_path / "run/logs/a.log").read_text()
+    refused = hierfl("export", "run", "--name", "late", "--out", "late.model", cwd=tmp_path)
+    assert refused.returncode != 0 and "`hierfl adapt`" in refused.stderr
+    adapted = hierfl("adapt", "run", "--data", "data/late", "--out", "late.model", cwd=tmp_path)
+    assert adapted.returncode == 0, adapted.stderr
+    common = json.loads((tmp_path / "late.model/model.json").read_text())
+    assert common["round"] == summary(tmp_path / "run")["best"]["round"]
+
+
 BY_HAND = """
 model: linear
 data: {root: "{name}", dataset: {csv: {target: y}}, partition: {kind: own}, validation: 0.2}

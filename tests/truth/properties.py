@@ -157,6 +157,8 @@ def check_adaptation(trained: Trained) -> None:
     if _has_late_device_missed_best_model(trained):
         *devices, late = devices
         del rows[late]
+        log = (trained.run.folder / "logs" / f"{late}.log").read_text()
+        assert f"{late} has missed the" in log
     if not is_noisy(problem.case):
         assert sum(record["uses"].values()) == len(devices)
         _check_metrics(trained, record["metrics"]["common"], rows, get_model)
@@ -180,15 +182,16 @@ def check_adaptation(trained: Trained) -> None:
 def _has_late_device_missed_best_model(trained: Trained) -> bool:
     """Return whether the late device has joined after the round that began with the best model.
 
-    That device adapts the model only after the run, when its edge offers it. The summary then
-    lacks the device, and says so. How late the device is depends on the machine's speed.
+    No edge of `hierfl run` offers that model afterwards. The summary then lacks the device, and
+    says so. How late the device is depends on the machine's speed.
     """
     problem = trained.problem
     run = trained.run
     if problem.case["joining"] == "off" or "best" not in run.summary:
         return False
-    later_rounds = [line for line in run.metrics if line["round"] > run.summary["best"]["round"]]
-    was_absent = bool(later_rounds) and problem.devices[-1] in later_rounds[0].get("absent", ())
+    first_rounds = range(1, run.summary["best"]["round"] + 2)
+    absent = {line["round"]: line.get("absent", ()) for line in run.metrics}
+    was_absent = all(problem.devices[-1] in absent.get(number, ()) for number in first_rounds)
     # A device that joins within that round is absent from it too, but gets its model.
     counted = sum(run.summary["adaptation"]["uses"].values())
     return was_absent and counted == len(problem.devices) - 1
