@@ -27,6 +27,7 @@ from hierfl.link.frames import FrameParser, FrameReader, StepAnswer, WireFrame
 from hierfl.link.host_names import needs_lookup
 from hierfl.link.network_meter import DOWN, UP
 from hierfl.link.paced_calls import PACED_METADATA, STREAM_ERRORS, PacedStream
+from hierfl.link.pieces import FIRST_BATCH_BYTES
 from hierfl.link.usage_reporter import UsageReporter
 from hierfl.tls.signing import NodeSigner
 
@@ -209,7 +210,7 @@ class ParentConnection:
             return writing
 
         paced = PacedStream(write, self.limit)
-        writing = asyncio.create_task(write_until_closed(self.writer, paced.write))
+        writing = asyncio.create_task(self._write(paced))
         try:
             # After the hello, since a parent up to 0.5.0 sends its metadata with its first frame.
             paced.is_paced = PACED_METADATA in tuple(await call.initial_metadata())
@@ -220,6 +221,12 @@ class ParentConnection:
         finally:
             writing.cancel()
             paced.close()
+
+    async def _write(self, paced: PacedStream) -> None:
+        # The first message must arrive whole and within a heartbeat, so it has only a few hellos.
+        with suppress(*STREAM_ERRORS):  # the task that reads the stream reports the error
+            await paced.write_whole(self.writer.take_first_message(FIRST_BATCH_BYTES))
+            await self.writer.run(paced.write)
 
     def _receive(self, data: bytes) -> None:
         if not self.is_shared:

@@ -139,6 +139,20 @@ class FrameWriter:
             self._on_written()
             await self._wakeup
 
+    def take_first_message(self, max_bytes: int) -> bytes:
+        """Remove the first hellos from the queue, and return them as one gRPC message.
+
+        Args:
+            max_bytes: the size up to which further hellos join the first one.
+        """
+        if self._max_bundle_bytes is None:
+            _, hello, _ = self._queue.pop(0)
+            assert isinstance(hello, bytes)
+            return hello
+        bundle = next(_pack_bundles(self._queue, max_bytes))
+        del self._queue[: sum(len(part.streams) for part in parse_bundle(bundle))]
+        return bundle
+
     def _wake(self) -> None:
         if self._wakeup is not None and not self._wakeup.done():
             self._wakeup.set_result(None)
@@ -195,7 +209,7 @@ def _pack_bundles(queue: Sequence[_QueuedFrame], max_bundle_bytes: int) -> Itera
         if data is not None and proof is None and last is not None and data == last[0]:
             last[1].streams.append(stream)
             continue
-        length = len(data or b"")
+        length = len(data or b"") + sum(map(len, proof or ()))
         if size and size + length > max_bundle_bytes:
             yield bundle.SerializeToString()
             bundle = pb.Bundle()

@@ -57,6 +57,11 @@ class PacedStream:
                 self._may_write.clear()
                 await self._may_write.wait()
 
+    async def write_whole(self, message: bytes) -> None:
+        """Write a message in one piece, as a parent expects the first one of a call."""
+        async with self._writing:
+            await self._write(message)
+
     async def probe_peer(self, interval_s: float, is_idle: Callable[[], bool]) -> None:
         """Keep sending empty pieces, so that the kernel notices a machine that has gone.
 

@@ -11,6 +11,7 @@ import grpc
 import grpc.aio
 import pytest
 
+from hierfl.config.digest import ConfigDigest
 from hierfl.errors import LinkError, PeerRefused
 from hierfl.flower.link.voting_client import LinkClient
 from hierfl.link import connector, frames
@@ -21,6 +22,7 @@ from hierfl.link.frame_writer import FrameWriter, parse_bundle
 from hierfl.link.frames import CHUNK_BYTES, WireFrame
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
+from hierfl.link.pieces import FIRST_BATCH_BYTES
 from hierfl.tls.identity import NodeIdentity
 from tests.link.nodes import Federation
 from tests.link.trees import (
@@ -136,6 +138,39 @@ def test_one_thread_serves_all_devices_of_a_process() -> None:
             done = pool.submit(lambda: [client.name for client in serve_clients(clients)])
             assert heard(grid, "all", *grid.names) == [f"{name} heard all" for name in names]
         assert sorted(done.result(LIMIT_S)) == sorted(names)
+
+
+@pytest.mark.parametrize(("count", "keys"), [(2, 100), (2, 2000), (50, 10)])
+def test_hellos_beyond_the_first_batch_are_admitted_at_the_first_attempt(
+    count: int, keys: int, channels: list[Any]
+) -> None:
+    plan = ConfigDigest({f"edges.site-{key}": "0123456789ab" for key in range(keys)}).to_text()
+    assert count * len(plan) > FIRST_BATCH_BYTES
+    names = [f"pi-{number}" for number in range(count)]
+    options = {"connect": ConnectionPool(shared=True), "plan": plan, "patience": 5}
+    with ThreadPoolExecutor(1) as pool:
+        with LinkGrid("127.0.0.1:0", names, quorum=1.0, plan=plan) as grid:
+            address = grid.open()
+            clients = [LinkClient(address, name, echo_app(name), **options) for name in names]
+            done = pool.submit(lambda: [*serve_clients(clients)])
+            assert not grid.wait_for_children(LIMIT_S)
+        done.result(LIMIT_S)
+    assert len(channels) == 1
+
+
+def test_certificates_count_towards_the_size_of_a_bundle() -> None:
+    sent: list[bytes] = []
+
+    async def write(data: bytes) -> None:
+        sent.append(data)
+
+    writer = FrameWriter(10_000)
+    for stream in range(100):
+        writer.put(stream, b"hello", proof=(bytes(500), bytes(70)))
+    writer.close()
+    asyncio.run(writer.run(write))
+    assert sum(len(parse_bundle(data)) for data in sent) == 100
+    assert max(map(len, sent)) <= 10_000
 
 
 def test_equal_messages_of_several_streams_are_sent_once() -> None:
