@@ -64,7 +64,7 @@ def _explain_missing_model(run: ModelChoice, config: Config, name: str) -> str:
         return "Devices save their models when the run is finished."
     remedy = f"On the device's machine, it is the folder .hierfl/{config.name}/{name}.model."
     if NodeFiles(run.folder / RunFiles.CHECKPOINTS, name).lock.exists():  # the device ran here
-        remedy = f"{name} has missed the model of this run, or has kept a better, earlier one."
+        remedy = f"{name} has saved none: it was absent or has failed, or an earlier model stays."
     if config.has_device_models:
         return remedy
     return f"{remedy} Without the name, you get the common model, which `hierfl adapt` can adapt."

@@ -118,7 +118,8 @@ def test_a_launched_device_that_missed_the_best_model_says_so(tmp_path):
     assert "late has missed the run's model" in (tmp_path / "run/logs/late.log").read_text()
     assert "has missed" not in (tmp_path / "run/logs/a.log").read_text()
     refused = hierfl("export", "run", "--name", "late", "--out", "late.model", cwd=tmp_path)
-    assert refused.returncode != 0 and "`hierfl adapt`" in refused.stderr
+    assert refused.returncode != 0
+    assert "late has saved none" in refused.stderr and "`hierfl adapt`" in refused.stderr
     adapted = hierfl("adapt", "run", "--data", "data/late", "--out", "late.model", cwd=tmp_path)
     assert adapted.returncode == 0, adapted.stderr
     common = json.loads((tmp_path / "late.model/model.json").read_text())
