@@ -224,8 +224,10 @@ class ParentConnection:
 
     async def _write(self, paced: PacedStream) -> None:
         # The first message must arrive whole and within a heartbeat, so it has only a few hellos.
+        # But a parent up to 0.5.0 that has no run answers only the hellos of the first message.
+        max_bytes = FIRST_BATCH_BYTES if paced.is_paced else self.limit - SMALL_BUNDLE_BYTES
         with suppress(*STREAM_ERRORS):  # the task that reads the stream reports the error
-            await paced.write_whole(self.writer.take_first_message(FIRST_BATCH_BYTES))
+            await paced.write_whole(self.writer.take_first_message(max_bytes))
             await self.writer.run(paced.write)
 
     def _receive(self, data: bytes) -> None:

@@ -35,6 +35,9 @@ from hierfl.tls.signing import NodeSigner
 FLUSH_TIMEOUT_S = 1.0
 """Seconds that a peer has to read the last messages of a connection."""
 
+FURTHER_HELLOS_S = 1.0
+"""Seconds that a shared connection waits for more hellos, after it has turned all streams away."""
+
 MAX_REFUSED_STREAMS = 20_000
 """The maximum number of streams per connection that wait for their refusal; each uses memory."""
 
@@ -98,6 +101,7 @@ class StreamServer:
         self._refused: set[int] = set()  # they get their goodbye after a delay
         self._ended: set[int] = set()  # ended here; the child may still send on them
         self._is_over = asyncio.Event()
+        self._end_timer: asyncio.TimerHandle | None = None
         self._meter: ConnectionMeter | None = None  # from the first admission on
         self._last_size = 0
         self._too_long: MessageTooLong | None = None
@@ -254,17 +258,30 @@ class StreamServer:
         self.writer.put(number, frames.encode_goodbye(code, reason))
         self._refused.discard(number)
         self._close_stream(number)
+        # After BUSY, children try again, and would keep the call open while the server stops.
+        if not self._shared or code == pb.Goodbye.BUSY:
+            self._end_if_unused()
+            return
+        # The first message of a process has only a few of its hellos. A process that has no more
+        # of them hangs up at once.
+        if self._end_timer is not None:
+            self._end_timer.cancel()
+        later = asyncio.get_running_loop().call_later
+        self._end_timer = later(FURTHER_HELLOS_S, self._end_if_unused)
 
     def end_stream(self, number: int) -> None:
         """End a child's stream, if it is open."""
         if (stream := self._admitted.pop(number, None)) is not None:
             self._close_stream(number)
+            self._end_if_unused()
             stream.child.leave()
             stream.handler.leave(stream.child)
 
     def _close_stream(self, number: int) -> None:
         self._ended.add(number)
         self.writer.put(number, None)
+
+    def _end_if_unused(self) -> None:
         if not self._admitted and not self._refused:
             self._is_over.set()
 

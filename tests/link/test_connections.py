@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import Any
 
 import grpc
@@ -21,6 +22,7 @@ from hierfl.link.connections import ConnectionPool
 from hierfl.link.frame_writer import FrameWriter, parse_bundle
 from hierfl.link.frames import CHUNK_BYTES, WireFrame
 from hierfl.link.link_grid import LinkGrid
+from hierfl.link.listener import ParentListener
 from hierfl.link.loop import LinkLoop
 from hierfl.link.pieces import FIRST_BATCH_BYTES
 from hierfl.tls.identity import NodeIdentity
@@ -155,6 +157,18 @@ def test_hellos_beyond_the_first_batch_are_admitted_at_the_first_attempt(
             done = pool.submit(lambda: [*serve_clients(clients)])
             assert not grid.wait_for_children(LIMIT_S)
         done.result(LIMIT_S)
+    assert len(channels) == 1
+
+
+def test_all_devices_of_a_process_learn_in_one_call_that_the_run_is_over(channels) -> None:
+    plan = ConfigDigest({f"edges.site-{key}": "0123456789ab" for key in range(50)}).to_text()
+    names = [f"pi-{number}" for number in range(200)]
+    options = {"connect": ConnectionPool(shared=True), "plan": plan, "patience": 5}
+    listener = ParentListener("127.0.0.1:0", names, plan=plan)
+    with closing(listener):
+        address = listener.open({}, lambda child: (pb.Goodbye.DONE, ""))
+        clients = [LinkClient(address, name, echo_app(name), **options) for name in names]
+        assert len([*serve_clients(clients)]) == len(names)
     assert len(channels) == 1
 
 
