@@ -56,8 +56,9 @@ def test_states_that_are_sums_are_exact_everywhere(is_own, keys, tmp_path):
     assert "unused" not in run.summary and not list_warnings(run)
 
 
+# The noise is secret, and an even number of its votes can leave a parameter where it was.
 @pytest.mark.parametrize(
-    "keys", [{}, {"privacy": {"epsilon": 8}, "algorithm": {"rounds": 1, "edge_steps": 2}}], ids=str
+    "keys", [{}, {"privacy": {"epsilon": 8}, "algorithm": {"rounds": 1, "edge_steps": 3}}], ids=str
 )
 @pytest.mark.parametrize("task", ["KeepsSamples", "ReturnsSamples"])
 @allow_warnings(NO_BETTER_THAN_BASELINE, UNUSED_LOADER_SETTING)

@@ -110,7 +110,8 @@ def test_a_parent_of_an_earlier_release_gets_no_warnings(tmp_path, caplog, monke
 @allow_warnings(UNUSED_LOADER_SETTING, NO_BETTER_THAN_BASELINE)
 @expect_warnings(re.escape(PRIVATE_MODEL_WARNING))
 def test_with_noise_only_the_devices_name_the_state(tmp_path, caplog):
-    keys = {"privacy": {"epsilon": 8}, "algorithm": {"edge_steps": 2, "rounds": 1}}
+    # An even number of noisy votes can leave a parameter where it was, which is another warning.
+    keys = {"privacy": {"epsilon": 8}, "algorithm": {"edge_steps": 3, "rounds": 1}}
     (line,) = list_warnings(train(tmp_path, "counter of the task", **keys))
     assert "task.calls" in caplog.text and "task.calls" not in line
 
