@@ -21,6 +21,7 @@ import grpc.aio
 from hierfl.errors import LinkError
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
+from hierfl.link.channel_options import MAX_CALL_BYTES
 from hierfl.link.connector import ParentBusy, ParentConnector
 from hierfl.link.frame_writer import BallotAccumulator, FrameWriter, parse_bundle
 from hierfl.link.frames import FrameParser, FrameReader, StepAnswer, WireFrame
@@ -131,8 +132,10 @@ class ParentConnection:
         self.limit = limit
         self.is_open = True
         self.is_shared = shared
+        # A parent that has no run takes at most `MAX_CALL_BYTES`, whatever the run's limit is.
+        self._max_bundle_bytes = min(limit, MAX_CALL_BYTES) - SMALL_BUNDLE_BYTES
         self.writer = FrameWriter(
-            limit - SMALL_BUNDLE_BYTES if shared else None, make_accumulator, self._notify_written
+            self._max_bundle_bytes if shared else None, make_accumulator, self._notify_written
         )
         self.voted_streams: list[ChildStream] = []
         self._streams: dict[int, ChildStream] = {}
@@ -225,7 +228,7 @@ class ParentConnection:
     async def _write(self, paced: PacedStream) -> None:
         # The first message must arrive whole and within a heartbeat, so it has only a few hellos.
         # But a parent up to 0.5.0 that has no run answers only the hellos of the first message.
-        max_bytes = FIRST_BATCH_BYTES if paced.is_paced else self.limit - SMALL_BUNDLE_BYTES
+        max_bytes = FIRST_BATCH_BYTES if paced.is_paced else self._max_bundle_bytes
         with suppress(*STREAM_ERRORS):  # the task that reads the stream reports the error
             await paced.write_whole(self.writer.take_first_message(max_bytes))
             await self.writer.run(paced.write)

@@ -159,6 +159,10 @@ class StreamServer:
                 self._last_size = len(data)
                 if self._meter is not None:
                     self._meter.add_message(UP, self._last_size)
+                    # On a slow link, the further hellos come in many pieces. A stranger has no
+                    # meter, and so cannot keep the call open with pieces.
+                    if self._end_timer is not None:
+                        self._wait_for_further_hellos()
                 if is_first or (data := paced.feed(data)) is not None:
                     self._receive(data)
                 is_first = False
@@ -264,6 +268,10 @@ class StreamServer:
             return
         # The first message of a process has only a few of its hellos. A process that has no more
         # of them hangs up at once.
+        self._wait_for_further_hellos()
+
+    def _wait_for_further_hellos(self) -> None:
+        """End the call after `FURTHER_HELLOS_S` from now, unless it has a stream by then."""
         if self._end_timer is not None:
             self._end_timer.cancel()
         later = asyncio.get_running_loop().call_later

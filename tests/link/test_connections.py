@@ -27,6 +27,7 @@ from hierfl.link.loop import LinkLoop
 from hierfl.link.pieces import FIRST_BATCH_BYTES
 from hierfl.tls.identity import NodeIdentity
 from tests.link.nodes import Federation
+from tests.link.raw import Wire
 from tests.link.trees import (
     LIMIT_S,
     Leaf,
@@ -160,15 +161,26 @@ def test_hellos_beyond_the_first_batch_are_admitted_at_the_first_attempt(
     assert len(channels) == 1
 
 
-def test_all_devices_of_a_process_learn_in_one_call_that_the_run_is_over(channels) -> None:
-    plan = ConfigDigest({f"edges.site-{key}": "0123456789ab" for key in range(50)}).to_text()
+@pytest.mark.parametrize(
+    ("keys", "bytes_per_s"),
+    [
+        pytest.param(50, None, id="fast link"),
+        pytest.param(50, 100_000, id="hellos that take seconds", marks=pytest.mark.medium),
+        pytest.param(1000, None, id="hellos beyond the limit of a call", marks=pytest.mark.medium),
+    ],
+)
+def test_all_devices_of_a_process_learn_in_one_call_that_the_run_is_over(
+    keys: int, bytes_per_s: int | None, channels: list[Any]
+) -> None:
+    plan = ConfigDigest({f"edges.site-{key}": "0123456789ab" for key in range(keys)}).to_text()
     names = [f"pi-{number}" for number in range(200)]
     options = {"connect": ConnectionPool(shared=True), "plan": plan, "patience": 5}
     listener = ParentListener("127.0.0.1:0", names, plan=plan)
     with closing(listener):
         address = listener.open({}, lambda child: (pb.Goodbye.DONE, ""))
-        clients = [LinkClient(address, name, echo_app(name), **options) for name in names]
-        assert len([*serve_clients(clients)]) == len(names)
+        with Wire(address, bytes_per_s) as wire:
+            clients = [LinkClient(wire.address, name, echo_app(name), **options) for name in names]
+            assert len([*serve_clients(clients)]) == len(names)
     assert len(channels) == 1
 
 
