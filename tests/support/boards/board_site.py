@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -148,9 +148,10 @@ def make_keys(site: Site, task: str = "classification", **algorithm: Any) -> dic
 
 
 def find_gateway(site: Site) -> psutil.Process:
-    children = psutil.Process().children(recursive=True)
     words = {"--gateway", str(site.topology)}
-    # A killed board that nobody has waited for has no command line.
-    return next(
-        child for child in children if words <= {*(child.as_dict(["cmdline"])["cmdline"] or ())}
-    )
+    for child in psutil.Process().children(recursive=True):
+        # A killed board, or a node of a test that runs beside this one, may have ended by now.
+        with suppress(psutil.NoSuchProcess):
+            if words <= {*child.cmdline()}:
+                return child
+    raise AssertionError(f"no gateway runs for {site.topology}")
