@@ -116,9 +116,7 @@ class TrainerLoader:
             if config.repeat is not None and config.repeat.when is not None:
                 save_sample_count(self._state_folder, name, *self._sample_counts.pop(name))
         has_tokens = any(uses_token_targets(trainer.task) for trainer in trainers.values())
-        held_out = [trainer.held_out for trainer in trainers.values()]
-        drops_last = any(samples is not None and samples.drops_last for samples in held_out)
-        unset_settings = list_unset_settings(config, None, has_tokens, drops_last)
+        unset_settings = list_unset_settings(config, None, has_tokens)
         environment = environment.with_model_options(unset_settings)
         for name, trainer in trainers.items():
             fingerprint = environment.with_model_options(trainer.model.options)

@@ -175,16 +175,15 @@ class TrainingDevice(RoundFollower):
             masked_sums: answers the requests for secure sums of metrics.
         """
         settings = plan.algorithm.settings
-        start = Step(settings.seed, name, 0, 0, np.float32(0), zeros=settings.zeros)
+        start = Step(settings.seed, name, 0, 0, np.float32(0))
         self.location = DeviceLocation(name, config)
         super().__init__(start, config.rounds_of(self.edge), store)
         self.config = config
         self.algorithm = plan.algorithm
-        buffer_patterns = () if config.personal_buffers == "shared" else config.personal
         if isinstance(trainer, BaseReplica):
             self.replica = trainer
         elif shared_model is None:
-            self.replica = ModelReplica(trainer, plan.algorithm, plan.downlink, buffer_patterns)
+            self.replica = ModelReplica(trainer, plan.algorithm, plan.downlink, config.personal)
         else:
             self.replica = SharedReplica(trainer, plan.algorithm, plan.downlink, shared_model)
         self.answer_adaptation: Callable[[AdaptRequest], AdaptStatus] = lambda _: AdaptStatus()

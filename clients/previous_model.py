@@ -41,8 +41,7 @@ def load_previous_model(
             models.
     """
     if config.repeat is None:
-        # Stored runs, which share the buffers, began with new personal parameters.
-        if config.start_from is not None and config.personal and not config.personal_buffers:
+        if config.start_from is not None and config.personal:
             _load_personal_start(config, trainer, config.start_from, name, state)
         return
     state_folders = [state]

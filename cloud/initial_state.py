@@ -175,7 +175,7 @@ class CloudInitialState:
         Raises:
             CheckpointMismatchError: if the folder has rounds of another model; it is unchanged.
         """
-        data = load_cloud_data(config, out)
+        data = load_cloud_data(config)
         enrolled = enrolled or DataFindings()
         try:
             return cls._from_data(config, out, enrol, data, enrolled)

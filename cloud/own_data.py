@@ -15,7 +15,6 @@ from pathlib import Path
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.dotted_keys import replace_config_values
-from hierfl.config.stored_reading import read_stored_config
 from hierfl.errors import HierflError
 from hierfl.learning.data.types import Data
 from hierfl.learning.training.node_data import (
@@ -25,17 +24,13 @@ from hierfl.learning.training.node_data import (
 )
 from hierfl.learning.training.tasks import make_task
 from hierfl.process.program import CLOUD_DATA_VARIABLE
-from hierfl.runs.resume import has_trained_checkpoint
 
 log = logging.getLogger(__name__)
 
-_LAST_SHARING_RELEASE = (0, 10)
-"""Up to this release, a cloud has evaluated on the folder of a device beside it."""
 
-
-def load_cloud_data(config: Config, out: Path) -> NodeData:
-    """Return the cloud's data for the run in `out`; see `load_node_data`, also for the errors."""
-    if not _has_common_root(config) or _is_run_of_earlier_release(out):
+def load_cloud_data(config: Config) -> NodeData:
+    """Return the cloud's data; see `load_node_data`, also for the errors."""
+    if not _has_common_root(config):
         return load_node_data(config)
     own_folder = os.environ.get(CLOUD_DATA_VARIABLE)
     if own_folder and os.path.isdir(own_folder):
@@ -75,14 +70,3 @@ def _must_cloud_evaluate(config: Config) -> bool:
         return config.evaluate.at == "cloud"
     can_devices_compare = bool(config.data.validation) and config.privacy is None
     return bool(config.overlap.rounds) or (config.evaluate.is_required and not can_devices_compare)
-
-
-def _is_run_of_earlier_release(out: Path) -> bool:
-    """Return whether a release up to `_LAST_SHARING_RELEASE` has trained rounds of a run.
-
-    The test samples of such a run must not change when the run is resumed.
-    """
-    if not has_trained_checkpoint(out):
-        return False
-    numbers = str(read_stored_config(out).get("release", "0.1")).split(".")[:2]
-    return all(map(str.isdecimal, numbers)) and tuple(map(int, numbers)) <= _LAST_SHARING_RELEASE

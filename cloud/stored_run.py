@@ -24,7 +24,7 @@ from hierfl.cloud.model_outline import (
 from hierfl.cloud.own_data import load_cloud_data
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.config.boards import list_boards
-from hierfl.config.stored_reading import read_stored_config
+from hierfl.config.stored_config import read_run_release
 from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.datastats.facts import Facts
 from hierfl.errors import CheckpointMismatchError, HierflError
@@ -121,7 +121,7 @@ class StoredRun:
     def _refuse(self, difference: str) -> None:
         if not difference:
             return
-        release = read_stored_config(self.folder).get("release", __version__)
+        release = read_run_release(self.folder)
         if release != __version__:
             difference += f" (the run is from hierfl {release})"
         start = format_shell_command(format_inline_value(str(self.folder)))
@@ -149,7 +149,7 @@ def check_stored_run(folder: Path, overrides: Sequence[str]) -> None:
 
 
 def _check_nodes(config: Config, stored: StoredRun) -> None:
-    data = load_cloud_data(config, stored.folder)
+    data = load_cloud_data(config)
     facts = load_global_facts(stored.open_checkpoints(f"{CLOUD}.enrolment"))
     if not config.data.is_own:
         data = adopt_classes(data, facts.to_bytes(with_numbering=True)) if facts else data

@@ -401,7 +401,7 @@ class EdgeCluster(InnerNodeFollower):
         self.start = replace(self.start, regrouped=placement.regrouped)
 
     def _enter_round(self, start: Step, restored: bool = False) -> Step:
-        super()._enter_round(replace(start, zeros=self.plan.algorithm.settings.zeros), restored)
+        super()._enter_round(start, restored)
         self._recovery.has_trained = False
         self._set_placement(DevicePlacement.from_text(self._model.message.placement))
         return self.start

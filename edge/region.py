@@ -220,7 +220,7 @@ class RegionNode(InnerNodeFollower):
         """
         state = rounds.state
         rounds.encode_correction()
-        if self._rounds_per_parent_round == 1 and self._config.algorithm.region_rule is None:
+        if self._rounds_per_parent_round == 1:
             state.change = base.change
             state.sends_model = bool(base.model)
         else:

@@ -16,7 +16,6 @@ from pathlib import Path
 from hierfl.config import CLOUD, Config, Security, load_config
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.kept_settings import restore_derived_values, restore_kept_settings
-from hierfl.config.stored_reading import inherit_reader_settings
 from hierfl.deploy.containers import layout
 from hierfl.deploy.containers.fixed_settings import hash_fixed_settings
 from hierfl.deploy.containers.project import ComposeProject, list_container_roles
@@ -154,7 +153,7 @@ def _list_run_differences(config: Config, run: Path) -> list[str]:
     config = replace_config_values(config, {"security": Security(insecure=True)})
     try:
         config = resolve_config(restore_derived_values(config, run) if config.is_noisy else config)
-        config = restore_kept_settings(inherit_reader_settings(config, run, resumes=True), run)
+        config = restore_kept_settings(config, run)
         return describe_config_changes(config, run / RunFiles.CONFIG)
     except HierflError:  # the setup lacks the user's own algorithms; the cloud checks again
         return []

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 
 from hierfl.config.boards import list_gateways
-from hierfl.config.formats import get_dotted_value
 from hierfl.config.read import apply_set_options, read_raw_config
 from hierfl.config.user_modules import iter_module_references
 from hierfl.deploy.containers.packages import IMAGE_EXTRAS
 from hierfl.deploy.containers.project import IMAGE_DATASETS, ComposeProject
 from hierfl.process.compose_origin import hash_text
+from hierfl.raw_config import get_dotted_value
 from hierfl.redaction import hide_value_secrets
 from hierfl.shipping.data_owners import has_only_public_data
 from hierfl.shipping.requirements import ALL_ROLES, get_pretrained_name, list_extra_rules

@@ -13,11 +13,11 @@ from ipaddress import IPv4Network
 from typing import Any
 
 from hierfl.config import Config
-from hierfl.config.formats import get_dotted_value
 from hierfl.deploy.containers.compose_yaml import FlowStyleList
 from hierfl.errors import ConfigError
 from hierfl.process.compose_origin import hash_text
 from hierfl.process.container_advice import has_mdns_name
+from hierfl.raw_config import get_dotted_value
 from hierfl.units import join_names
 
 MAX_POOL_NETWORKS = 25

@@ -16,7 +16,6 @@ from hierfl.deploy.flower.subtree import Subtree
 from hierfl.errors import ConfigError, PayloadError
 from hierfl.link import link_pb2 as pb
 from hierfl.link.frames import PROTOCOL_REVISION
-from hierfl.link.joining import convert_config_for_first_release
 from hierfl.link.rendezvous import register_at_parent
 from hierfl.tls.identity import NodeIdentity
 
@@ -54,18 +53,8 @@ class JoinInvitation:
     registered: str = ""
 
     def to_message(self, node_id: int, message_type: str = JOIN_MESSAGE_TYPE) -> Message:
-        """Return the invitation as a Flower message to a node.
-
-        The configuration is sent twice: hierfl 0.1.0 reads it from the record `invitation`, later
-        releases from the record `present`.
-        """
-        legacy_config = convert_config_for_first_release(self.config) if self.config else ""
-        content = RecordDict(
-            {
-                "invitation": ConfigRecord({**vars(self), "config": legacy_config}),
-                "present": ConfigRecord({"config": self.config}),
-            }
-        )
+        """Return the invitation as a Flower message to a node."""
+        content = RecordDict({"invitation": ConfigRecord(vars(self))})
         return Message(content, node_id, message_type, ttl=MESSAGE_TTL_S)
 
     @classmethod
@@ -77,7 +66,7 @@ class JoinInvitation:
         """
         try:
             records = message.content.config_records
-            values: dict[str, Any] = {**records["invitation"], **records.get("present", {})}
+            values: dict[str, Any] = dict(records["invitation"])
             return cls(**values)
         except (KeyError, TypeError) as error:
             raise PayloadError(f"a message that is not an invitation: {error}") from None

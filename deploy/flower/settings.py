@@ -17,7 +17,6 @@ from hierfl.config import Config, make_config
 from hierfl.config.conflicts import list_refused_keys
 from hierfl.config.features import RunMode
 from hierfl.config.read import parse_yaml
-from hierfl.config.renamed_keys import find_name_in_use, list_key_names
 from hierfl.errors import ConfigError
 
 RunConfigValue = bool | float | int | str
@@ -130,7 +129,7 @@ def check_run_config(run_config: Mapping[str, RunConfigValue]) -> None:
     """
     tree = _nest_topology_keys(run_config)
     for key in _KEYS_WITH_NODE_NAMES:
-        tree.pop(find_name_in_use(tree, key), None)
+        tree.pop(key, None)
     tree.get("data", {}).pop("homes", None)
     if isinstance(tree.get("algorithm", {}).get("batch_size"), dict):
         del tree["algorithm"]["batch_size"]
@@ -164,8 +163,7 @@ def _nest_topology_keys(run_config: Mapping[str, RunConfigValue]) -> dict[str, A
             section = tree
             for step in path:
                 section = section.setdefault(step, {})
-            is_yaml = any(name in _YAML_VALUED_KEYS for name in list_key_names(key))
-            section[last] = parse_yaml(str(value), key) if is_yaml else value
+            section[last] = parse_yaml(str(value), key) if key in _YAML_VALUED_KEYS else value
     given = parse_yaml(str(run_config.get(TOPOLOGY_KEY, "")), TOPOLOGY_KEY) or {}
     if not isinstance(given, dict):
         raise ConfigError(TOPOLOGY_KEY, f"should be keys of a topology, got {given!r:.80}")
@@ -180,16 +178,12 @@ def _nest_topology_keys(run_config: Mapping[str, RunConfigValue]) -> dict[str, A
     return _deep_merge(tree, given)
 
 
-def _deep_merge(
-    tree: dict[str, Any], overrides: Mapping[str, Any], path: str = ""
-) -> dict[str, Any]:
+def _deep_merge(tree: dict[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Merge nested mappings recursively; values of `overrides` win."""
     result = dict(tree)
     for key, value in overrides.items():
-        if (name_in_use := find_name_in_use(tree, key, path)) not in overrides:
-            result.pop(name_in_use, None)  # the override may use the key's other name
         old = tree.get(key)
         if isinstance(old, dict) and isinstance(value, dict):
-            value = _deep_merge(old, value, f"{path}.{key}" if path else key)  # noqa: PLW2901
+            value = _deep_merge(old, value)  # noqa: PLW2901
         result[key] = value
     return result

@@ -14,7 +14,7 @@ from hierfl.cloud.views.base import Event, RoundEvaluated, RunFinished, View
 from hierfl.config import CLOUD, Config
 from hierfl.config.conflicts import check_conflicts
 from hierfl.config.features import RunMode
-from hierfl.config.stored_reading import describe_release_changes
+from hierfl.config.stored_config import describe_release_changes
 from hierfl.datastats.facts import Facts
 from hierfl.deploy.launcher.in_process import run_with_loaded_data
 from hierfl.deploy.replay.gaps import iter_record_gaps

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Iterator
 from hierfl.config import CLOUD
 from hierfl.config.digest import compute_config_digest
 from hierfl.config.read import read_config
-from hierfl.config.renamed_keys import list_key_names
 from hierfl.deploy.ssh.desired_state import INITIAL_MODEL_FILE, DesiredHostState, is_run_code
 from hierfl.deploy.ssh.host_facts import HostFacts
 from hierfl.deploy.ssh.inventory import InventoryHost
@@ -143,7 +142,7 @@ def _format_causes(desired: DesiredHostState, current: HostFacts) -> str:
         )
     except HierflError:
         return ""
-    keys = [list_key_names(key)[0] for key in before.find_differing_keys(now)]
+    keys = before.find_differing_keys(now)
     files = [*list_changed_code(desired, current), *list_deleted_code(desired, current)]
     names = [*("start_from" if file == INITIAL_MODEL_FILE else file for file in files), *keys]
     return f", after a change of {join_names(names, MAX_NAMED_CAUSES)}" if names else ""

@@ -12,7 +12,6 @@ from typing import Any
 from hierfl.config import Config
 from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.config.read import apply_set_options, make_config, parse_yaml, read_raw_config
-from hierfl.config.renamed_keys import override_keys
 from hierfl.config.secrets import write_topology_file
 from hierfl.errors import ConfigError
 
@@ -54,12 +53,12 @@ class Topology:
         **keys: Any,
     ) -> None:
         if isinstance(path, Mapping):
-            keys = override_keys(path, keys)
+            keys = {**path, **keys}
             path = None
         cloud = keys.get("cloud")
         self.given_strategy = cloud.get("strategy") if isinstance(cloud, Mapping) else None
         file_keys = read_raw_config(Path(path) if path is not None else None)
-        self._tree = override_keys(file_keys, _convert_to_yaml_value(keys))
+        self._tree = file_keys | _convert_to_yaml_value(keys)
         if path is not None:
             folder = (Path(path).parent / str(self._tree.get("folder") or ".")).resolve()
             if folder != Path.cwd():
@@ -78,7 +77,7 @@ class Topology:
         Raises:
             ConfigError: if keys or values are wrong.
         """
-        changed = Topology(sets=[*texts, *sets], **override_keys(self._tree, keys))
+        changed = Topology(sets=[*texts, *sets], **(self._tree | keys))
         if "cloud" not in keys:
             changed.given_strategy = self.given_strategy
         return changed

@@ -57,7 +57,7 @@ from hierfl.cloud.views.state import RunState
 from hierfl.cloud.views.summary import format_traffic_lines
 from hierfl.config import CLOUD, Config
 from hierfl.config.node_config import AppNodeConfigs
-from hierfl.config.stored_reading import read_stored_config
+from hierfl.config.stored_config import read_run_release
 from hierfl.errors import HierflError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.flower.batching import BatchingGrid, enable_batching
@@ -271,8 +271,7 @@ def _get_end_class(config: Config) -> type[ServerEnd] | None:
 
 
 def _open_journal(out: Path) -> ReplyJournal:
-    release = read_stored_config(out).get("release", "0.1.0")
-    return ReplyJournal(out / RunFiles.APP_JOURNAL, str(release))
+    return ReplyJournal(out / RunFiles.APP_JOURNAL, read_run_release(out))
 
 
 def _load_server_app(flower_app: FlowerApp, journal: ReplyJournal) -> ServerApp:

@@ -15,13 +15,12 @@ import numpy as np
 from hierfl.checkpoint import safetensors_format
 from hierfl.checkpoint.safetensors_format import RawTensor
 from hierfl.errors import CheckpointError, IncompatibleReleaseError
+from hierfl.migrate.checkpoints import migrate_checkpoint_header, refuse_unreleased_format
 from hierfl.version import __version__
 
-_FORMAT_VERSION = 3
+_FORMAT_VERSION = 4
 _MAGIC = b"hierfl checkpoint %d\n" % _FORMAT_VERSION
 _MAGIC_PATTERN = re.compile(rb"hierfl checkpoint ([0-9]+)\n?")
-_LAST_COMMIT_BY_FORMAT = {1: "f33766a", 2: "aceb35e"}
-"""The last commits that read the formats before the first release."""
 _CHECKSUM_BYTES = 4
 _READ_BLOCK_BYTES = 1 << 20
 _STATE_PREFIX = "state."
@@ -43,7 +42,8 @@ class Checkpoint:
         config: the configuration keys that are the same at all nodes, as JSON.
         node: the name of the node, or of a part of it, whose state this is.
         model: the tensors, classes and columns that the flat arrays stand for. Only the cloud
-            stores this description, after release 0.8.0; other nodes must have the cloud's model.
+            stores this description; other nodes must have the cloud's model.
+        release: the release of hierfl that has written the checkpoint.
     """
 
     run: str
@@ -53,6 +53,7 @@ class Checkpoint:
     config: Mapping[str, JsonValue] = field(default_factory=dict)
     node: str = ""
     model: Mapping[str, JsonValue] = field(default_factory=dict)
+    release: str = __version__
 
     def get_array(
         self, name: str, dtype: np.dtype | type, shape: tuple[int, ...] | None = None
@@ -210,41 +211,39 @@ def read_checkpoint(file: BinaryIO, arrays: Container[str] | None = None) -> Che
     Raises:
         OSError: if the file cannot be read.
         CheckpointError: if it is damaged.
-        IncompatibleReleaseError: if another release wrote the file in another format.
+        IncompatibleReleaseError: if the file has a later format.
     """
-    magic = file.read(len(_MAGIC))
+    magic = _MAGIC_PATTERN.fullmatch(file.read(len(_MAGIC)))
     expected = file.read(_CHECKSUM_BYTES)
-    checksum = 0
+    if magic is None:
+        raise CheckpointError("the checkpoint is damaged (its first bytes are wrong)")
     # Before the checksum: another format must be reported as such, not as damage.
-    if (found := _MAGIC_PATTERN.fullmatch(magic)) and int(found[1]) != _FORMAT_VERSION:
-        raise _make_other_release_error(file, int(found[1]))
+    stored_format = int(magic[1])
+    refuse_unreleased_format(stored_format, str(getattr(file, "name", "")))
+    if stored_format > _FORMAT_VERSION:
+        raise _make_later_release_error(file)
+    checksum = 0
     while block := file.read(_READ_BLOCK_BYTES):
         checksum = zlib.crc32(block, checksum)
-    if magic != _MAGIC:
-        raise CheckpointError("the checkpoint is damaged (its first bytes are wrong)")
     if checksum.to_bytes(_CHECKSUM_BYTES, "little") != expected:
         raise CheckpointError("the checkpoint is damaged (its checksum is wrong)")
     file.seek(len(_MAGIC) + _CHECKSUM_BYTES)
     try:
-        head = safetensors_format.read_json_header(file)
+        head = migrate_checkpoint_header(safetensors_format.read_json_header(file), stored_format)
         kinds = {"node": str, "run": str, "round": int, "config": dict, "facts": dict}
         node, run, round_, config, facts = (head[name] for name in kinds)
         if [type(head[name]) for name in kinds] != list(kinds.values()):
             raise TypeError("the header has values of the wrong type")
         tensors = safetensors_format.read_tensors(file, arrays)
-        return Checkpoint(run, round_, tensors, facts, config, node, dict(head.get("model", {})))
+        model = dict(head.get("model", {}))
+        return Checkpoint(run, round_, tensors, facts, config, node, model, str(head["release"]))
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise CheckpointError(f"the checkpoint is damaged: {error}") from error
 
 
-def _make_other_release_error(file: BinaryIO, number: int) -> IncompatibleReleaseError:
-    """Return the error for a checkpoint of another format, naming the release that reads it."""
+def _make_later_release_error(file: BinaryIO) -> IncompatibleReleaseError:
+    """Return the error for a checkpoint of a later format, naming the release that reads it."""
     name = str(getattr(file, "name", ""))
-    if number in _LAST_COMMIT_BY_FORMAT:
-        release = f"commit {_LAST_COMMIT_BY_FORMAT[number]} of hierfl"
-        return IncompatibleReleaseError(
-            name, "was written by an earlier release", f"Resume the run with {release}."
-        )
     release = "a later release"
     with suppress(ValueError, KeyError, TypeError, RecursionError):
         release = f"hierfl {safetensors_format.read_json_header(file)['release']}"

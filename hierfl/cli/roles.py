@@ -202,9 +202,8 @@ def _keep_noise_of_run(config: Config, topology: Path, sets: list[str], out: Pat
 def _keep_settings_of_run(config: Config, topology: Config, out: Path) -> Config:
     """Return `config` with the settings of the run in `out`; log those that `topology` lacks."""
     from hierfl.config.kept_settings import format_set_options, restore_kept_settings
-    from hierfl.config.stored_reading import inherit_reader_settings
 
-    config = restore_kept_settings(inherit_reader_settings(config, out, resumes=True), out)
+    config = restore_kept_settings(config, out)
     if (out / RunFiles.CONFIG).exists() and (options := format_set_options(config, topology)):
         log.warning(
             "this run keeps the settings with which it started; %s with %s",
@@ -301,7 +300,7 @@ def device(
     """
     from hierfl.config.boards import list_boards
     from hierfl.config.hosts import resolve_device_names
-    from hierfl.config.stored_reading import inherit_reader_settings
+    from hierfl.config.kept_settings import inherit_reader_settings
     from hierfl.preflight.command_conflicts import load_with_all_conflicts
 
     setup_node_logging()

@@ -41,12 +41,15 @@ _FORMER_READER_VALUES = {"rules": "0.3.0", "filling": "two-sided"}
 
 
 def _upgrade_config_section(section: Any) -> None:
-    from hierfl.config.renamed_keys import get_stored_name
+    from hierfl.migrate.key_names import RENAMED_KEYS
 
+    former_names = {
+        key.rpartition(".")[2]: former.rpartition(".")[2] for former, key in RENAMED_KEYS.items()
+    }
     values = vars(section)
     for name, field in type(section).model_fields.items():
         if name not in values:
-            former = get_stored_name(name)
+            former = former_names.get(name, name)
             default = _FORMER_READER_VALUES.get(name, field.get_default(call_default_factory=True))
             values[name] = values.pop(former, default)
             if former in section.model_fields_set:

@@ -18,9 +18,8 @@ Agreement between nodes. `digest` hashes the keys that must be equal at all node
 the fingerprint of a node's code, data and packages; `user_modules` finds and hashes the user's
 modules for that fingerprint, and `option_groups` shortens a long fingerprint.
 
-Earlier releases. `formats` upgrades stored configurations, `renamed_keys` accepts former names, and
-`former_keys` has the keys that preserve former behaviour. `stored_reading` and `kept_settings` hold
-a continued run, and all of its nodes, to that behaviour.
+Stored runs. `stored_config` reads the configuration in a run folder or a model folder, through
+`hierfl.migrate`. `kept_settings` has the keys that a continued run takes from there.
 
 Generated files. `json_schema` builds the schema for editors, `reference` and `conflicts_page`
 generate pages of the manual, and `flower_table` generates the run config in pyproject.toml.

@@ -219,10 +219,7 @@ CONFLICTS: dict[str, list[Conflict]] = {
             "machines",
         ),
         *_list_conflicts_with_boards(
-            "this key selects an earlier release's behaviour, which boards do not implement",
-            "personal_buffers",
-            "algorithm.decay_rule",
-            "loss.normalize",
+            "a board does not prepare its rows in this way",
             "data.constant",
             "data.dataset.csv.filling",
         ),

@@ -17,7 +17,6 @@ from pydantic import (
     model_validator,
 )
 
-from hierfl.config.former_keys import FormerCsvKeys, FormerDataKeys, FormerReaderKeys, FormerSplit
 from hierfl.config.quantities import parse_duration_s
 from hierfl.config.types import (
     ConfigPath,
@@ -75,7 +74,6 @@ class Disjoint(ConfigSection):
 SizeSpread = Annotated[Float, Field(ge=0, le=10)]
 
 
-# The following kinds have no default for `kind`: digests omit new keys that have their default.
 class DeviceClasses(ConfigSection):
     """Each device has `classes` classes, and each edge `edge_classes` or as many as possible.
 
@@ -198,7 +196,7 @@ class LongTable(ConfigSection):
         return None if self.hold is None else parse_duration_s(self.hold)
 
 
-class Csv(FormerCsvKeys):
+class Csv(ConfigSection):
     """Reads rows of tables: CSV files and JSON Lines, also in gzip, Parquet and Excel's `.xlsx`.
 
     The separator, the decimal sign and the encoding are detected. Set `delimiter`, `decimal` or
@@ -250,6 +248,11 @@ class Csv(FormerCsvKeys):
             marked rows are left out of training, and `hierfl evaluate` compares the alarms with it.
         normal_labels: the values of `anomaly_label` in normal rows; null: 0, false, no, none,
             normal, ok, good, healthy and benign, in upper or lower case.
+        filling: with `two-sided`, `missing: previous` and windows also use later rows, and
+            `predict` fills in nothing; null: `causal`, which uses only earlier rows.
+        rules: `basic` knows fewer ways to write a time, keeps durations in the file's unit, and
+            reads hidden sheets. It also keeps the rows during an outage, and rows whose target only
+            repeats a reading; null: `full`.
     """
 
     files: NonEmptyText = "*.csv"
@@ -288,6 +291,8 @@ class Csv(FormerCsvKeys):
     normal_labels: (
         Annotated[tuple[NonEmptyText | Float | bool, ...], AfterValidator(check_not_empty)] | None
     ) = None
+    filling: Literal["causal", "two-sided"] | None = None
+    rules: Literal["basic", "full"] | None = None
 
     @model_validator(mode="after")
     def _check_anomaly_label(self) -> Csv:
@@ -303,6 +308,11 @@ class Csv(FormerCsvKeys):
         if needed := {*(self.optional or ())} & {*(self.target or ()), *(self.series or ())}:
             raise make_validation_error(f"optional: should have only features, not {min(needed)}")
         return self
+
+    @property
+    def has_basic_rules(self) -> bool:
+        """Whether the key `rules` is `basic`."""
+        return self.rules == "basic"
 
     @property
     def fills_from_series(self) -> bool:
@@ -363,7 +373,7 @@ class TextFiles(ConfigSection):
     test: NonEmptyText | None = None
 
 
-class Sound(FormerReaderKeys):
+class Sound(ConfigSection):
     """Reads WAV, FLAC and OGG files as log-mel features.
 
     Attributes:
@@ -378,6 +388,8 @@ class Sound(FormerReaderKeys):
         bands: the number of bands of frequency.
         max_frequency: the upper end of the highest band, in Hz; at most half the sample rate.
         cache: whether the features are kept on disk for later runs.
+        padding: what fills up a short clip: its own `background`, or `zeros`, from which a model
+            can learn the clip's length; null: `background`.
     """
 
     files: NonEmptyText | None = None
@@ -388,6 +400,7 @@ class Sound(FormerReaderKeys):
     bands: Annotated[Int, Field(ge=1, le=256)] = 40
     max_frequency: Annotated[Int, Field(ge=50, le=192_000)] = 8000
     cache: bool = True
+    padding: Literal["background", "zeros"] | None = None
 
 
 class Dataset(ConfigSection):
@@ -475,10 +488,10 @@ ExampleLimit = Annotated[
         json_schema_input_type=_ExampleCount | Literal["unlimited"],
     ),
 ]
-"""`unlimited` is stored as the most that a device can report, which earlier releases read too."""
+"""`unlimited` is stored as the most that a device can report."""
 
 
-class Data(FormerDataKeys):
+class Data(ConfigSection):
     """The data set and its partition.
 
     Attributes:
@@ -488,7 +501,8 @@ class Data(FormerDataKeys):
             instead of the test set: at the cloud or, with `partition: {kind: own}`, on each device.
         split: which samples `validation` holds out: whole series, recordings or blocks of time
             (`groups`), or the newest series or rows (`latest`), for logs that lose their oldest
-            rows; null: `groups`.
+            rows. `stable` holds out single samples, and `shuffled` a random share that changes with
+            the data; both flatter a model of time series; null: `groups`.
         standardize: whose mean and deviation standardize the inputs; null: `federation` for
             readers and images of bytes, also your loader's; its other inputs are unchanged. A
             regression's targets are standardized too, unless this is `none` or your own loss takes
@@ -510,6 +524,13 @@ class Data(FormerDataKeys):
             classes, a window then has the class of its own rows; null: a window begins at each row.
         horizon: the number of rows from a window's last row to its target; null: 1, or 0 for
             classes with `stride` or `class_from`.
+        constant: with `exact`, a feature that varies only by rounding errors is scaled like any
+            other; null: it counts as constant.
+        class_order: `loader` keeps the class numbers of your loader. `sorted` sorts its `labels`,
+            leaves out those without samples, and matches data sets with different `classes` by
+            number; null: `loader`.
+        token_targets: whether the targets and masks of your loader are `used` or `ignored` by
+            `task: next-token`; null: `used`.
     """
 
     dataset: Dataset = Dataset(name="fashion-mnist")
@@ -524,9 +545,12 @@ class Data(FormerDataKeys):
     max_damaged_share: Annotated[Float, Field(ge=0, le=1)] = 0.1
     encoder: NonEmptyText | None = None
     window: Annotated[Int, Field(ge=1, le=65536)] | None = None
-    split: Literal["groups", "latest", FormerSplit] | None = None
+    split: Literal["groups", "latest", "stable", "shuffled"] | None = None
     stride: Annotated[Int, Field(ge=1, le=2**31)] | None = None
     horizon: Annotated[Int, Field(ge=0, le=2**24)] | None = None
+    constant: Literal["exact"] | None = None
+    class_order: Literal["loader", "sorted"] | None = None
+    token_targets: Literal["used", "ignored"] | None = None
 
     @model_validator(mode="after")
     def _check_forecast(self) -> Data:

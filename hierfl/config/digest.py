@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from hierfl.config.dotted_keys import flatten_to_dotted_keys
-from hierfl.config.formats import drop_unused_new_keys
+from hierfl.config.kept_settings import KEPT_KEYS
 from hierfl.config.nodes import STRATEGY_KEY
-from hierfl.config.renamed_keys import list_key_names
 from hierfl.config.schema import Config
 from hierfl.config.tree import CLOUD
+from hierfl.config.types import ConfigSection
 
 SHARED_SECTIONS = {
     "seed",
@@ -31,7 +31,21 @@ SHARED_SECTIONS = {
     "overlap",
     "personal",
 }
-"""The sections that must be equal at all nodes (except `data.root`), like the nodes' names."""
+"""The sections that must be equal at all nodes, like the nodes' names."""
+
+PER_NODE_KEYS = frozenset(
+    {
+        "algorithm.adapt_lr",
+        "algorithm.largest_only",
+        "app.node_config",
+        "app.path",
+        "data.max_damaged_share",
+        "data.root",
+        "privacy.total_epsilon",
+        *KEPT_KEYS,
+    }
+)
+"""The keys of the `SHARED_SECTIONS` and of `app` that may differ between nodes."""
 
 LATE_BALLOTS_KEY = "quorum.late"
 """The only key of `quorum` that must be equal at all nodes."""
@@ -92,34 +106,49 @@ class ConfigDigest:
 def shared_config_values(config: Config) -> dict[str, Any]:
     """Return the values that must be equal at all nodes, by dotted key, as plain data.
 
-    Addresses, paths, certificates and timeouts can differ between nodes. A key that the first
-    release did not have is left out if its value means the same as its absence, so that nodes of
-    different releases compute the same result.
+    Addresses, paths, certificates and timeouts can differ between nodes. Null keys are left out, so
+    a new key whose default is null changes neither a digest nor the settings in a checkpoint.
     """
     plain = config.model_dump(mode="json", include=SHARED_SECTIONS | {"app"})
-    tree: dict[str, Any] = drop_unused_new_keys(config, plain)
-    del tree["data"]["root"]
+    tree = _select_shared_keys(config, plain)
     if "encoder" in tree["data"]:  # it may be a folder; nodes compare its weights
         tree["data"]["encoder"] = True
-    if config.app is None:
-        del tree["app"]
-    else:  # the path and the node configuration can differ
-        del tree["app"]["path"], tree["app"]["node_config"]
     for parent, names in config.tree.children.items():
         tree[f"edges.{parent}" if parent != CLOUD else "edges"] = list(names)
     if config.quorum.late:  # it changes what devices send, and how they recover
         tree[LATE_BALLOTS_KEY] = config.quorum.late
     if config.moves_devices:
         tree["failover"] = config.failover is not None
-        tree["mobility"] = config.model_dump(mode="json", include={"mobility"})["mobility"]
-        tree["reach"] = sorted([device, *edges] for device, edges in config.allowed_edges.items())
+        tree |= config.model_dump(mode="json", include={"mobility"}, exclude_none=True)
+        allowed_edges = config.allowed_edges.items()
+        tree["allowed_edges"] = sorted([device, *edges] for device, edges in allowed_edges)
     for *_, region in config.tree.inner:
         if region.edges:
-            region_values = drop_unused_new_keys(region, region.model_dump(mode="json"), "edges.")
-            tree[f"edges.{region.name}.reports"] = {
-                key: region_values[key] for key in ("rounds", "uplink")
-            }
+            reports = region.model_dump(mode="json", include={"rounds", "uplink"})
+            tree[f"edges.{region.name}.reports"] = _select_shared_keys(region, reports, "edges.")
     return flatten_to_dotted_keys(tree, in_lists=False)
+
+
+def _select_shared_keys(
+    section: ConfigSection, plain: Mapping[str, Any], path: str = ""
+) -> dict[str, Any]:
+    """Return a serialized section without null keys, `PER_NODE_KEYS` and sections that have no key.
+
+    Args:
+        section: the configuration or a section.
+        plain: `section` as plain data.
+        path: the dotted key of `section` with a dot at the end; "": the whole configuration.
+    """
+    selected = {}
+    for name, value in plain.items():
+        if value is None or path + name in PER_NODE_KEYS:
+            continue
+        part = getattr(section, name)
+        if not (isinstance(part, ConfigSection) and isinstance(value, dict)):
+            selected[name] = value
+        elif inner_values := _select_shared_keys(part, value, f"{path}{name}."):
+            selected[name] = inner_values
+    return selected
 
 
 def collect_run_values(config: Config) -> dict[str, Any]:
@@ -154,8 +183,7 @@ def describe_digest_difference(theirs: str, ours: str) -> str:
     # Keys that only the peer has are its own text, so they are counted but not shown.
     known = [key for key in keys if key in our_digest.keys][:MAX_LISTED_KEYS]
     more = len(keys) - len(known)
-    names = [list_key_names(key)[0] for key in known]  # digests have the former names of keys
-    return ", ".join([*names, *([f"{more} more"] if more else [])])
+    return ", ".join([*known, *([f"{more} more"] if more else [])])
 
 
 def describe_model_difference(theirs: str, ours: str, child_name: str) -> str:

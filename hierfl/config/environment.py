@@ -1,7 +1,7 @@
 """Fingerprints of what must be equal on all nodes besides the topology: code, data, packages.
 
 A node sends its fingerprint to its parent, which compares it with the cloud's. Only entries that
-both nodes have are compared: an edge has no model, and a node of an earlier release sends nothing.
+both nodes have are compared: an edge has no model.
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ class EnvironmentFingerprint:
 
 _PARTITION_KEY = "data.partition.function"
 
-_KEPT_SETTINGS_REASON = "because an earlier release began this run"
+_KEPT_SETTINGS_REASON = "because the run began with these settings"
 
 _FINGERPRINT_ADAPTER = TypeAdapter(EnvironmentFingerprint)
 
@@ -164,8 +164,7 @@ def suggest_difference_fix(difference: str) -> str:
     if "data set" in difference:
         return (
             "copy the same files to all machines, and split them alike: with a fixed seed, or by "
-            "data.validation; if their releases or their rounding differ, set data.split: shuffled "
-            "(stable suffices for 0.3.0), and for 0.7.0 or earlier data.class_order: sorted"
+            "data.validation; if their rounding differs, set data.split: shuffled"
         )
     return "copy the same files to all machines, or set allow_differences: true at the cloud"
 

@@ -10,10 +10,9 @@ from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 
-from hierfl.config.former_keys import is_former_key
-from hierfl.config.renamed_keys import find_field_name, get_stored_name
 from hierfl.config.yaml_dialect import quote_yaml_string
 from hierfl.errors import ConfigError
+from hierfl.migrate.key_names import RENAMED_KEYS
 from hierfl.redaction import hide_option_secrets, hide_value_secrets, is_secret_key
 
 ErrorLocation = Sequence[int | str]
@@ -161,28 +160,24 @@ def _describe_unknown_key(location: ErrorLocation, root: type[BaseModel]) -> str
     if name.isdecimal():
         return "there is no such key; a comma in a number begins one: write 0.5 or 1000"
     models = _resolve_location(parents, root)
-    for model in models:
-        # pydantic reports a former name as unknown only if the current name is set, too.
-        if (field := find_field_name(name, model.model_fields)) != name:
-            return f"is the former name of {field}, which is set, too; remove one of the two"
     siblings = _resolve_location(parents[:-1], root) if parents else []
     owners = [m for m in siblings if m not in models and name in m.model_fields]
     if owners and len(siblings) > 1:
         return f"belongs to kind: {_get_union_tag(owners[0])}, not to kind: {parents[-1]}"
     known = list(dict.fromkeys(key for model in models for key in model.model_fields))
+    section = [*_drop_union_tags(location[:-1], root)]
+    if present_key := RENAMED_KEYS.get(".".join([*section, name])):
+        return f"there is no such key; did you mean {present_key}?"
     close = [
-        ".".join((*_drop_union_tags(location[:-1], root), near))
-        for near in difflib.get_close_matches(name, known, n=1)
+        ".".join([*section, near]) for near in difflib.get_close_matches(name, known, n=1)
     ] or find_keys_by_name(name, root)
-    offered = [key for key in known if not any(is_former_key(model, key) for model in models)]
-    hint = f"did you mean {close[0]}?" if close else f"the keys here are {', '.join(offered)}"
+    hint = f"did you mean {close[0]}?" if close else f"the keys here are {', '.join(known)}"
     return f"there is no such key; {hint}"
 
 
 def find_keys_by_name(name: str, root: type[BaseModel]) -> list[str]:
-    """Return the dotted keys below `root` whose last part is, or formerly was, `name`."""
-    fields = {path: path.rpartition(".")[2] for path in _list_dotted_keys([root])}
-    return [path for path, field in fields.items() if name in (field, get_stored_name(field))]
+    """Return the dotted keys below `root` whose last part is `name`."""
+    return [key for key in _list_dotted_keys([root]) if key.rpartition(".")[2] == name]
 
 
 def _resolve_step(models: SectionClasses, step: int | str) -> SectionClasses:

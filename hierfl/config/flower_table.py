@@ -17,8 +17,6 @@ from typing import Any, get_args
 from pydantic import BaseModel
 
 from hierfl.config.data_section import Partition
-from hierfl.config.former_keys import FORMER_KEYS
-from hierfl.config.renamed_keys import get_stored_name
 from hierfl.config.schema import Config
 
 UPDATE_COMMAND = "python -m hierfl.config.flower_table"
@@ -86,12 +84,8 @@ def render_app_config_table() -> str:
         default = Config.model_fields[key].default
         if isinstance(default, BaseModel):
             section_lines.append(f"\n[tool.flwr.app.config.{key}]")
-            values = default.model_dump(mode="json", by_alias=False)
-            former_lines: list[str] = []
-            for name, value in values.items():
-                lines = former_lines if f"{key}.{name}" in FORMER_KEYS else section_lines
-                lines += _render_key(name, value)
-            section_lines += [f"{line}  # see docs/reference/upgrading.md" for line in former_lines]
+            for name, value in default.model_dump(mode="json").items():
+                section_lines += _render_key(name, value)
         else:
             top_level_lines += _render_key(key, default)
     return _APP_KEYS + "\n".join([*top_level_lines, *section_lines]) + "\n\n"
@@ -104,11 +98,7 @@ def replace_app_config_table(pyproject: str) -> str:
 
 def _render_key(name: str, default: Any) -> Iterator[str]:
     """Yield the TOML lines for one key of a topology."""
-    if (former_name := get_stored_name(name)) != name:
-        # Both are empty, so that whichever name the user sets is the only one with a value.
-        yield f'{name} = ""'
-        yield f'{former_name} = ""  # the former name of {name}'
-    elif name == "partition":
+    if name == "partition":
         kinds = get_args(get_args(Partition)[0])
         for key in dict.fromkeys(key for kind in kinds for key in kind.model_fields):
             yield from _render_key(f"{name}.{key}", default.get(key))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from hierfl.config.renamed_keys import get_stored_name
 from hierfl.config.schema import Config
 from hierfl.limits import MAX_EDGE_DEVICES
 
@@ -25,7 +24,6 @@ def build_json_schema() -> dict[str, Any]:
     keys = schema["properties"]
     for kind in (schema, *definitions.values()):
         _move_attribute_descriptions(kind)
-        _add_former_names(kind)
     # pydantic does not see the shorthands that validators expand, so they are added by hand.
     definitions["Dataset"] = _allow_also_type("string", definitions["Dataset"])
     devices = definitions["Edge"]["properties"]["devices"]
@@ -50,7 +48,7 @@ def build_json_schema() -> dict[str, Any]:
     }
     keys["release"] = {
         "type": "string",
-        "description": "In files that hierfl writes: the version of hierfl.",
+        "description": "In files that hierfl writes: the version of hierfl that began the run.",
     }
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **schema}
 
@@ -61,19 +59,6 @@ def _move_attribute_descriptions(kind: dict[str, Any]) -> None:
     for key, text in re.findall(r"^    (\w+): (.*(?:\n {8}.*)*)", attributes, re.MULTILINE):
         kind["properties"][key]["description"] = " ".join((text[0].upper() + text[1:]).split())
     kind["description"] = words
-
-
-def _add_former_names(section: dict[str, Any]) -> None:
-    """Let a section's schema accept the former name of each renamed key, but not both names."""
-    properties = section.get("properties", {})
-    for name in list(properties):
-        if (former_name := get_stored_name(name)) != name:
-            # Not `deprecated`, for which editors show a warning.
-            properties[former_name] = properties[name] | {
-                "description": f"The former name of `{name}`.",
-                "doNotSuggest": True,
-            }
-            section.setdefault("dependentSchemas", {})[name] = {"not": {"required": [former_name]}}
 
 
 def _allow_also_type(kind: str, schema: dict[str, Any]) -> dict[str, Any]:

@@ -1,52 +1,71 @@
-"""Holds all nodes of a run that an earlier release began to the behaviour of that release.
+"""The settings that a run takes from a stored run or model, where its topology leaves them unset.
+
+With another split, a resumed run would be scored on samples that it has learnt. With another
+scaling or other class numbers, its weights would meet other inputs and outputs. With other noise,
+its epsilon would be wrong.
 
 Only the cloud has the run's stored configuration; nodes that are started by hand read the user's
-topology, in which an absent key now means something else. Digests cannot show this difference,
-since they must be equal across releases. So a node names the keys that it leaves unset in the
-`options` of its `EnvironmentFingerprint`, the cloud names the values that the run keeps, and
-parents compare the two.
+topology. So a device names the keys that it leaves unset in the `options` of its
+`EnvironmentFingerprint`, the cloud names the values that only the stored run has, and parents
+compare the two.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable
 from pathlib import Path
 from typing import get_args
 
 from hierfl.config.boards import list_boards
 from hierfl.config.dotted_keys import find_key_section, is_key_unset, replace_config_values
 from hierfl.config.environment import UNSET_OPTION, EnvironmentFingerprint
-from hierfl.config.formats import (
-    INHERITED_READER_KEYS,
-    OWN_CODE_FORMAT,
-    RUN_FORMAT_VERSION,
-    UNNUMBERED_CHANGES,
-    get_dotted_value,
-    upgrade_config,
-)
-from hierfl.config.former_keys import FORMER_KEYS
 from hierfl.config.schema import Config
-from hierfl.config.stored_reading import read_stored_config
-from hierfl.errors import ConfigError
+from hierfl.config.stored_config import read_migrated_values, read_stored_config
+from hierfl.raw_config import get_dotted_value
 
-_VOTING_KEYS = ("algorithm.zeros", "algorithm.largest_only")
+READER_KEYS = (
+    "data.class_order",
+    "data.dataset.csv.brackets",
+    "data.dataset.csv.filling",
+    "data.dataset.csv.missing_words",
+    "data.dataset.csv.na",
+    "data.dataset.csv.rules",
+    "data.dataset.sound.padding",
+    "data.split",
+)
+"""How data are read and split. A run that starts from a stored model keeps these keys, too."""
 
-KEPT_KEYS = tuple(sorted({*FORMER_KEYS, *INHERITED_READER_KEYS, *_VOTING_KEYS, "start_matching"}))
-"""All keys that the upgrade of a stored configuration can set."""
+KEPT_KEYS = (*READER_KEYS, "data.constant", "data.token_targets", "start_matching")
+"""The keys that a resumed run keeps."""
 
 DERIVED_KEYS = ("privacy.noise_multiplier", "privacy.statistics_noise", "privacy.metrics_noise")
 """The keys that each node computes if they are unset; other releases may compute other values."""
 
 
+def inherit_reader_settings(config: Config, folder: Path) -> Config:
+    """Fill the unset `READER_KEYS` from a run folder or a model folder, if it is one."""
+    return _fill_unset_keys(config, folder, READER_KEYS)
+
+
+def restore_kept_settings(config: Config, folder: Path) -> Config:
+    """Fill the unset `KEPT_KEYS` from the run in a folder, if there is one."""
+    return _fill_unset_keys(config, folder, KEPT_KEYS)
+
+
 def restore_derived_values(topology: Config, folder: Path) -> Config:
     """Fill the `DERIVED_KEYS` that an unresolved topology leaves unset from the run in a folder."""
+    return _fill_unset_keys(topology, folder, DERIVED_KEYS)
+
+
+def _fill_unset_keys(config: Config, folder: Path, keys: Iterable[str]) -> Config:
     stored = read_stored_config(folder)
     values = {
         key: value
-        for key in DERIVED_KEYS
-        if is_key_unset(topology, key) and isinstance(value := get_dotted_value(stored, key), float)
+        for key in keys
+        if is_key_unset(config, key)
+        and isinstance(value := get_dotted_value(stored, key), str | float)
     }
-    return replace_config_values(topology, values)
+    return replace_config_values(config, values)
 
 
 def format_derived_options(config: Config) -> str:
@@ -55,93 +74,52 @@ def format_derived_options(config: Config) -> str:
     return " ".join(f"--set {key}={value}" for key, value in values.items() if value is not None)
 
 
-def restore_kept_settings(config: Config, folder: Path) -> Config:
-    """Fill unset keys with the values of the run in a folder, if an earlier release began it."""
-    stored = _read_earlier_values(folder)
-    return replace_config_values(
-        config, {key: value for key, value in stored.items() if is_key_unset(config, key)}
-    )
-
-
 def format_set_options(config: Config, topology: Config) -> str:
-    """Return the `--set` options that give `topology` the kept keys of `config`, or ""."""
+    """Return the `--set` options that give `topology` the `KEPT_KEYS` of `config`, or ""."""
     return " ".join(
-        f"--set {key}={str(getattr(*find_key_section(config, key))).lower()}"
-        for key in KEPT_KEYS
+        f"--set {key}={getattr(*find_key_section(config, key))}"
+        for key in sorted(KEPT_KEYS)
         if is_key_unset(topology, key) and not is_key_unset(config, key)
     )
 
 
 def list_kept_settings(config: Config, folder: Path) -> dict[str, str]:
-    """Return the settings that the cloud keeps of a run that an earlier release began.
-
-    `folder` is the run's folder. The values are texts, by dotted key.
-    """
+    """Return the cloud's settings that the topology of the run in a folder lacks, by dotted key."""
     return {
-        key: str(value).lower()
-        for key, value in _read_earlier_values(folder).items()
-        if getattr(*find_key_section(config, key), None) == value and not is_key_unset(config, key)
+        key: value
+        for key, value in read_migrated_values(folder, sorted(KEPT_KEYS)).items()
+        if getattr(*find_key_section(config, key), None) == value
     }
 
 
 def list_unset_settings(
-    config: Config, node: str | None = None, has_tokens: bool = False, drops_last: bool = False
+    config: Config, node: str | None = None, has_tokens: bool = False
 ) -> dict[str, str]:
-    """Return `UNSET_OPTION` for each kept key that a node computes with and leaves unset.
+    """Return `UNSET_OPTION` for each of the `KEPT_KEYS` that a node computes with and leaves unset.
 
     Args:
         config: the node's configuration.
         node: the node's name; None: any device that is no board.
         has_tokens: whether the device's task is known to predict tokens.
-        drops_last: whether the device is known to have a test loader with `drop_last`.
     """
-    if config.app is not None:
+    if config.app is not None or node in config.tree.children or node in list_boards(config.tree):
         return {}
-    keys = [*KEPT_KEYS]
-    if node in config.tree.clusters or node in list_boards(config.tree):
-        keys = [*_VOTING_KEYS]
-    elif node in config.tree.children:
-        keys = [*_VOTING_KEYS, "algorithm.decay_rule", "algorithm.region_rule"]
-    else:
-        keys.remove("algorithm.region_rule")
-        keys.remove("data.class_order")  # where it matters, the models' fingerprints differ
-        if not has_tokens:
-            keys.remove("data.token_targets")
-        if not drops_last:
-            keys.remove("data.short_test_batch")
-        if not config.has_device_models:  # then a device continues no model of its own
-            keys.remove("start_matching")
-    if not _may_select_coordinates(config):
-        keys.remove("algorithm.largest_only")
+    keys = sorted(KEPT_KEYS)
+    keys.remove("data.class_order")  # where it matters, the models' fingerprints differ
+    if not has_tokens:
+        keys.remove("data.token_targets")
+    if not config.has_device_models:  # then a device continues no model of its own
+        keys.remove("start_matching")
     return {key: UNSET_OPTION for key in keys if is_key_unset(config, key)}
 
 
-def _may_select_coordinates(config: Config) -> bool:
-    """Whether the algorithm or a codec is sparse, or is the user's own."""
-    links = [config.downlink, config.uplink, *(node.uplink for *_, node in config.tree.inner)]
-    names = [config.algorithm.name, *(link.codec for link in links if link and link.codec)]
-    return any(":" in name or name.startswith(("sparse", "topk")) for name in names)
-
-
 def adopt_reader_settings(config: Config, cloud_fingerprint: str) -> Config:
-    """Fill unset reader keys from the cloud's fingerprint, for the model that an edge saves."""
+    """Fill unset `READER_KEYS` from the cloud's fingerprint, for the model that an edge saves."""
     kept = EnvironmentFingerprint.from_text(cloud_fingerprint).options
-    for key in INHERITED_READER_KEYS:
+    for key in READER_KEYS:
         if key in kept and is_key_unset(config, key):
             section, name = find_key_section(config, key)
             words, _ = get_args(type(section).model_fields[name].annotation)  # Literal | None
             if kept[key] in get_args(words):
                 config = replace_config_values(config, {key: kept[key]})
     return config
-
-
-def _read_earlier_values(folder: Path) -> Mapping[str, object]:
-    """Return what a run keeps of an earlier release; {} if the folder has no such run."""
-    stored = read_stored_config(folder)
-    is_present_format = stored.get("format") in (RUN_FORMAT_VERSION, OWN_CODE_FORMAT)
-    keys = [change.key for change in UNNUMBERED_CHANGES] if is_present_format else KEPT_KEYS
-    try:
-        stored = upgrade_config(stored)
-    except ConfigError:  # whoever opens the run reports that
-        return {}
-    return {key: value for key in keys if (value := get_dotted_value(stored, key))}

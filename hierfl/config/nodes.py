@@ -62,15 +62,6 @@ class Cloud(ConfigSection):
     least: Annotated[Int, Field(ge=1)] | None = None
     strategy: NameWithOptions | None = None
 
-    @model_serializer(mode="wrap")
-    def _omit_unset_keys(self, plain: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Omit later keys unless they are set, since nodes of 0.1.0 refuse unknown keys."""
-        values: dict[str, Any] = plain(self)
-        for key in ("min_edges", "strategy"):
-            if getattr(self, key) is None:
-                values.pop(key, None)
-        return values
-
 
 class Gateway(ConfigSection):
     """The gateway beside an edge, to which boards connect: microcontrollers and small Pis.

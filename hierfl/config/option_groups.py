@@ -2,8 +2,7 @@
 
 Each entry of a dict is an option of its own, such as `Net.words.apple`, so that an error can name
 the entry that differs. If the entries do not fit into a greeting, their group `Net.words` is
-*folded* into one option with their hash. Releases up to 0.10.0 compare only options of the same
-name, so a fingerprint that fits stays as it is.
+*folded* into one option with their hash. A fingerprint that fits stays as it is.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Collection
 from pathlib import Path
 
@@ -11,11 +10,7 @@ from hierfl import loader
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.run_folders import find_last_model
 from hierfl.config.schema import Config
-from hierfl.deprecation import warn_of_former_name
 from hierfl.file_names import RunFiles
-
-_FORMERLY_CWD_RELATIVE_KEYS = {"start_from", "data.root", "security.certs"}
-
 
 PREFERRED_MODEL_KEY = "is_preferred"
 """The key of best.json that says that the run has `evaluate.prefer_best`."""
@@ -70,8 +65,7 @@ def resolve_config_paths(config: Config, file: Path | None, option_keys: Collect
     """Return a configuration with paths that are valid in the current folder.
 
     Paths in a file are relative to its key `folder`, by default the folder of the file. Paths in
-    options are relative to the current folder. Modules are searched in both. Some paths that exist
-    only in the current folder are used with a warning: there they were searched before 0.1.0.
+    options are relative to the current folder. Modules are searched in both.
 
     Args:
         config: the configuration as in the file.
@@ -82,9 +76,7 @@ def resolve_config_paths(config: Config, file: Path | None, option_keys: Collect
     folder = register_config_folder(config, file, option_keys)
     if folder != cwd or config.folder is not None:
         paths = {
-            key: cwd / path
-            if _is_set_by_option(key, option_keys)
-            else _resolve_path(key, path, folder)
+            key: (cwd if _is_set_by_option(key, option_keys) else folder) / path
             for key, path in _collect_paths(config).items()
         }
         config = replace_config_values(config, {**paths, "folder": folder})
@@ -141,26 +133,3 @@ def _collect_paths(config: Config) -> dict[str, Path]:
         "app.path": config.app.path if config.app else None,
     }
     return {key: path for key, path in paths.items() if path is not None}
-
-
-def _resolve_path(key: str, path: Path, folder: Path) -> Path:
-    """Return the absolute form of a path in a topology file; see `resolve_config_paths`."""
-    if (
-        key in _FORMERLY_CWD_RELATIVE_KEYS
-        and not _matches_existing_path(folder / path)
-        and _matches_existing_path(Path.cwd() / path)
-    ):
-        warn_of_former_name(
-            f"{key}: {path}, which is in the current folder,", f"relative to {folder}"
-        )
-        return Path.cwd() / path
-    return folder / path
-
-
-def _matches_existing_path(path: Path) -> bool:
-    """Return whether a path exists; {name} and the like stand for any text."""
-    parts = [re.sub(r"\{\w+\}", "*", part) for part in path.parts]
-    literal_parts = next((i for i, part in enumerate(parts) if part != path.parts[i]), len(parts))
-    pattern = "/".join(parts[literal_parts:])
-    base = Path(*parts[:literal_parts])
-    return any(base.glob(pattern)) if pattern else base.exists()

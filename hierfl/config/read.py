@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import logging
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -15,23 +14,16 @@ from pydantic import ValidationError
 from hierfl.config.addresses import is_address
 from hierfl.config.conflicts import ConflictError
 from hierfl.config.error_report import convert_validation_error
-from hierfl.config.formats import (
-    RUN_FORMAT_VERSION,
-    drop_invalid_keys,
-    find_ignorable_keys,
-    upgrade_config,
-)
+from hierfl.config.kept_settings import inherit_reader_settings
 from hierfl.config.paths import register_config_folder, resolve_config_paths
-from hierfl.config.renamed_keys import find_name_in_use
 from hierfl.config.schema import Config
-from hierfl.config.stored_reading import follow_last_model, inherit_reader_settings
+from hierfl.config.stored_config import locate_last_description
 from hierfl.config.yaml_dialect import TopologyLoader, simplify_yaml_error, suggest_yaml_fix
 from hierfl.encoding import detect_encoding
 from hierfl.errors import ConfigError
+from hierfl.migrate.run_config import migrate_config
 from hierfl.redaction import SECRET_KEYS, hide_option_secrets, hide_url_details, hide_value_secrets
 from hierfl.version import __version__
-
-log = logging.getLogger(__name__)
 
 _DEFAULT_EDGES_YAML = """
 edges:
@@ -66,12 +58,16 @@ def load_config(path: Path | None, sets: Sequence[str] = ()) -> Config:
 def read_raw_config(path: Path | None) -> dict[str, Any]:
     """Return the keys of a file, or of the default federation, as plain data; see `load_config`.
 
+    A file that hierfl has stored comes back in today's format.
+
     Raises:
         ConfigError: if the file cannot be read, or names no edges.
+        IncompatibleReleaseError: if the file has a later format.
     """
     if path is None:
         return dict(parse_yaml(_DEFAULT_EDGES_YAML, "the defaults"))
     tree = read_yaml_mapping(path, _DEFAULT_EDGES_YAML)
+    tree = migrate_config(tree, str(path), locate_last_description(path.parent))
     if "edges" not in tree:
         close = difflib.get_close_matches("edges", map(str, tree), n=1, cutoff=0.8)
         hint = (
@@ -107,21 +103,12 @@ def make_config(
     """
     name = None if source is None else str(source)
     file = source if isinstance(source, Path) else None
-    is_stored = "format" in tree
-    release = tree.get("release", __version__)
-    if is_stored and file is not None:
-        tree = follow_last_model(tree, file.parent)
-    tree = upgrade_config(tree, name or "the configuration")
+    tree = migrate_config(tree, name or "the configuration")
+    is_stored = tree.pop("format", None) is not None
+    release = tree.pop("release", __version__)
     try:
         config = Config.model_validate(tree)
     except ValidationError as error:
-        details = error.errors(include_url=False)
-        # A later release writes all its keys. Unknown ones that are empty have no effect.
-        if release != __version__ and (ignored := find_ignorable_keys(details)):
-            log.warning("keys of hierfl %s are ignored: %s", release, ", ".join(ignored))
-            return make_config(
-                drop_invalid_keys(tree, details) | {"format": RUN_FORMAT_VERSION}, source, given
-            )
         problem = convert_validation_error(error, name, dict(given or {}), Config)
         if isinstance(problem, ConflictError):  # the user's modules can have more conflicts
             register_config_folder(problem.setup.config, file, given or {})
@@ -146,6 +133,7 @@ def read_config(text: str, sets: Sequence[str] = ()) -> Config:
         ConfigError: if the text is not a configuration, or a key that was set is wrong.
     """
     tree = _require_mapping(parse_yaml(text, "the configuration"), "")
+    tree = migrate_config(tree, "the configuration")
     return make_config(tree, None, apply_set_options(tree, sets))
 
 
@@ -234,7 +222,7 @@ def _resolve_key_or_index(container: Any, step: str, path: list[str], text: str)
     """Return the key of a mapping or the index of a list that `step` names."""
     parent_key = ".".join(path)
     if isinstance(container, dict):
-        return find_name_in_use(container, step, parent_key)
+        return step
     if not isinstance(container, list):
         raise ConfigError(
             _format_set_option(text),

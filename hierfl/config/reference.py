@@ -8,9 +8,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, get_args
+from typing import Any
 
-from hierfl.config.former_keys import FormerSplit
 from hierfl.config.json_schema import build_json_schema
 
 PAGE_INTRODUCTION = """# The topology file
@@ -41,7 +40,6 @@ For completion and checks in an editor, run `hierfl schema > hierfl.schema.json`
 with `# yaml-language-server: $schema=hierfl.schema.json`.
 
 Keys are optional unless a table says *required*, and `null` unsets a value that has no default.
-[Upgrading](upgrading.md) has the keys that occur only in stored runs.
 
 | I want to | key |
 |---|---|
@@ -82,8 +80,6 @@ def render_reference_page() -> str:
     """Return the Markdown text of docs/reference/topology.md."""
     schema = build_json_schema()
     definitions = schema["$defs"]
-    splits = definitions["Data"]["properties"]["split"]["anyOf"][0]
-    splits["enum"] = [split for split in splits["enum"] if split not in get_args(FormerSplit)]
     partition = definitions["Data"]["properties"]["partition"]
     partitions = [
         definitions.pop(_get_definition_name(reference)) for reference in partition["oneOf"]
@@ -91,9 +87,6 @@ def render_reference_page() -> str:
     definitions["Data"]["properties"]["partition"] = partition | {"$ref": "Partition"}
     definitions = {name: _get_mapping_schema(kind) for name, kind in definitions.items()}
     definitions = {name: kind for name, kind in definitions.items() if "properties" in kind}
-    for section in (schema, *definitions.values()):  # upgrading.md lists the hidden keys
-        keys = section["properties"].items()
-        section["properties"] = {key: value for key, value in keys if "doNotSuggest" not in value}
     renderer = ReferenceRenderer(definitions, partitions)
     parts = [PAGE_INTRODUCTION]
     for title, topic_keys in _group_by_topic(schema["properties"]).items():

@@ -20,7 +20,7 @@ def list_runs(folder: Path) -> list[Path]:
 def find_last_model(folder: Path) -> Path | None:
     """Return the weights file of the last finished run whose model was not worse, or None."""
     for run in reversed(list_runs(folder)):
-        # Up to 0.4.0, a power cut could leave the summary and the model empty.
+        # After a power cut, the summary and the model may be empty.
         has_model = _has_content(run / RunFiles.SUMMARY) and (run / RunFiles.WEIGHTS).exists()
         if has_model and not _was_worse(run):
             return find_run_model(run)

@@ -23,13 +23,6 @@ from hierfl.config.boards import check_board_names, list_gateway_addresses
 from hierfl.config.conflicts import KEYS_REPLACED_BY_APP, check_key_conflicts
 from hierfl.config.data_section import Data
 from hierfl.config.dotted_keys import replace_config_values
-from hierfl.config.formats import (
-    convert_for_nodes,
-    drop_unused_new_keys,
-    make_format_header,
-    make_run_header,
-)
-from hierfl.config.former_keys import FormerConfigKeys, move_former_keys_last
 from hierfl.config.nodes import Cloud, Edge
 from hierfl.config.quantities import parse_speed, resolve_gradient_time_s
 from hierfl.config.sections import (
@@ -57,6 +50,7 @@ from hierfl.config.types import (
     Bool,
     ComputeDeviceSetting,
     ConfigPath,
+    ConfigSection,
     Int,
     MeterCommandsByNode,
     NameWithOptions,
@@ -77,7 +71,9 @@ from hierfl.config.validators import (
     make_validation_error,
 )
 from hierfl.config.yaml_dialect import TopologyDumper
+from hierfl.migrate.run_config import make_format_header
 from hierfl.redaction import hide_value_secrets
+from hierfl.version import __version__
 
 MIN_EPSILON = 0.01
 
@@ -99,7 +95,7 @@ def _validate_mobility(value: Any, validate: Callable[[Any], Any]) -> Any:
     return validate(value)
 
 
-class Config(FormerConfigKeys):
+class Config(ConfigSection):
     """A federation's configuration. Node names are unique; each device belongs to one edge.
 
     Attributes:
@@ -243,40 +239,31 @@ class Config(FormerConfigKeys):
         _check_training(self)
         return self
 
-    def to_yaml(self, header: dict[str, Any] | None = None) -> str:
+    def to_yaml(self, release: str = __version__) -> str:
         """Return the configuration as YAML with every key; `read_config` is the inverse.
 
         Args:
-            header: the keys `format` and `release`; None: the header that this release writes.
+            release: the release that has begun the run.
         """
-        tree = self._to_raw_config()
-        return _dump_yaml((header or make_run_header(tree)) | tree)
+        return _dump_yaml(make_format_header(release) | self._to_raw_config())
 
     def to_public_yaml(self) -> str:
         """Return the YAML of `to_yaml` with `***` in place of secrets, for others to read."""
         return _dump_yaml(make_format_header() | hide_value_secrets("", self._to_raw_config()))
 
     def to_node_yaml(self, *, includes_cloud: bool = False) -> str:
-        """Return the YAML that is sent to other nodes, which may run the previous release.
+        """Return the YAML that is sent to other nodes.
 
         Args:
             includes_cloud: whether the cloud reads it too, and so needs its own keys.
         """
-        tree = convert_for_nodes(self._to_raw_config())
-        if includes_cloud and self.nodes_csv:
-            tree["nodes_csv"] = True
+        tree = self._to_raw_config()
         if not includes_cloud:
-            tree["cloud"].pop("strategy", None)
-        return _dump_yaml(tree)
-
-    def to_first_yaml(self) -> str:
-        """Return YAML for nodes of the first release: without later keys that have no effect."""
-        return _dump_yaml(drop_unused_new_keys(self, self._to_raw_config()))
+            tree["cloud"]["strategy"] = None
+        return _dump_yaml(make_format_header() | tree)
 
     def _to_raw_config(self) -> dict[str, Any]:
-        tree = self.model_dump(mode="json", exclude={*KEYS_REPLACED_BY_APP} if self.app else None)
-        move_former_keys_last(tree)
-        return tree
+        return self.model_dump(mode="json", exclude={*KEYS_REPLACED_BY_APP} if self.app else None)
 
     def with_app_as_algorithm(self, rounds: int = 0) -> Config:
         """Return a copy for views and reports, in which a Flower app appears as the algorithm.

@@ -14,7 +14,6 @@ from pydantic import (
 )
 
 from hierfl.config.dotted_keys import flatten_to_dotted_keys
-from hierfl.config.former_keys import FormerAlgorithmKeys, FormerLossKeys
 from hierfl.config.quantities import iter_device_values, parse_duration_s
 from hierfl.config.types import (
     MAX_WATTS,
@@ -133,7 +132,7 @@ def _validate_schedule(name: str) -> str:
     return name
 
 
-class Algorithm(FormerAlgorithmKeys):
+class Algorithm(ConfigSection):
     """The training algorithm.
 
     Attributes:
@@ -530,7 +529,7 @@ class Repeat(ConfigSection):
         return self
 
 
-class Loss(FormerLossKeys):
+class Loss(ConfigSection):
     """The loss of the built-in tasks.
 
     Attributes:

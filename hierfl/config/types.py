@@ -6,9 +6,9 @@ YAML's numbers and booleans are not converted into each other.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal
 
 from pydantic import (
     AfterValidator,
@@ -31,7 +31,6 @@ from hierfl.config.quantities import (
     parse_period_s,
     parse_speed,
 )
-from hierfl.config.renamed_keys import KEY_ALIASES, find_field_name
 from hierfl.config.validators import (
     check_not_empty,
     make_validation_error,
@@ -197,22 +196,4 @@ MeterCommandsByNode = Annotated[
 class ConfigSection(BaseModel):
     """The base class of all sections of a topology: immutable, and unknown keys are errors."""
 
-    model_config = ConfigDict(
-        frozen=True,
-        extra="forbid",
-        allow_inf_nan=False,
-        alias_generator=KEY_ALIASES,
-        serialize_by_alias=True,
-    )
-
-    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """Return a copy with some fields replaced, without validation; former names work, too."""
-        fields = type(self).model_fields
-        values = {find_field_name(name, fields): value for name, value in (update or {}).items()}
-        return super().model_copy(update=values, deep=deep)
-
-    if not TYPE_CHECKING:  # mypy would otherwise accept any misspelled attribute
-
-        def __getattr__(self, name: str) -> Any:
-            field = find_field_name(name, type(self).model_fields)
-            return super().__getattr__(name) if field == name else getattr(self, field)
+    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import combinations_with_replacement
 from pathlib import Path
 
-from hierfl.config.stored_reading import read_stored_config
+from hierfl.config.stored_config import read_run_release
 from hierfl.experiments.trials import ExperimentTrial
 from hierfl.file_names import RunFiles
 from hierfl.runs.code_record import CodeRecord, format_file_names, read_code_record
@@ -47,8 +47,8 @@ def describe_code_versions(trials: Sequence[ExperimentTrial]) -> list[str]:
 def _describe_releases(trials: Sequence[ExperimentTrial]) -> list[str]:
     runs: dict[str, list[str]] = {}
     for trial in trials:
-        if trial.read_summary() and (stored := read_stored_config(trial.folder)):
-            runs.setdefault(str(stored.get("release", "0.1.0")), []).append(trial.folder.name)
+        if trial.read_summary():
+            runs.setdefault(read_run_release(trial.folder), []).append(trial.folder.name)
     if len(runs) < 2:
         return []
     return [

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 
-from hierfl.config.renamed_keys import find_field_name
 from hierfl.config.sections import Algorithm
 from hierfl.errors import ConfigError
 from hierfl.redaction import (
@@ -93,7 +92,7 @@ def parse_variant(text: str) -> list[str]:
         if not (key and equals and value):
             raise ConfigError(shown, f"{hide_unparsed_secrets(setting)!r} is not KEY=VALUE")
         if "." not in key:
-            is_option = find_field_name(key, Algorithm.model_fields) not in Algorithm.model_fields
+            is_option = key not in Algorithm.model_fields
             key = f"algorithm.options.{key}" if is_option else f"algorithm.{key}"
         overrides.append(f"{key}={value}")
     return overrides

@@ -5,7 +5,6 @@ Each trial has its own run folder. A repeated command skips the trials that have
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import json
 import re
@@ -27,11 +26,10 @@ import yaml
 from hierfl.api.run import run
 from hierfl.config import Config, load_config
 from hierfl.config.dotted_keys import flatten_to_dotted_keys, replace_config_values
-from hierfl.config.formats import FIRST_RELEASE_KEYS, PER_NODE_KEYS, UNNUMBERED_CHANGES
 from hierfl.config.hosts import can_use_any_gpu
+from hierfl.config.kept_settings import restore_kept_settings
 from hierfl.config.paths import make_paths_absolute
 from hierfl.config.read import read_raw_config
-from hierfl.config.stored_reading import inherit_reader_settings
 from hierfl.deploy.ssh.trials.runner import HostRunner, TrialFailed
 from hierfl.errors import ConfigError, HierflError, ResultWarning, RunFailed, format_error
 from hierfl.experiments.trial_code import share_code_copy, warn_of_changed_code, warn_of_saved_files
@@ -168,7 +166,7 @@ def load_trial_config(topology: Path | None, overrides: Sequence[str], experimen
     config = _load_resolved_config(topology, [f"runtime={runtime}", *overrides])
     if not any(text.startswith("adapt") for text in overrides):  # tables show the common model
         config = config.model_copy(update={"adapt": None})
-    config = _apply_original_defaults(config, experiment, overrides)
+    config = _keep_experiment_settings(config, experiment)
     check_runtime(config)
     return config
 
@@ -182,12 +180,10 @@ def make_trial_in_folder(
         ConfigError: if the folder holds a run of another configuration.
     """
     stored_file = folder / RunFiles.CONFIG
-    config = inherit_reader_settings(config, folder, resumes=True)
+    config = restore_kept_settings(config, folder)
     stored = _load_resolved_config(stored_file) if stored_file.exists() else config
-    for change in UNNUMBERED_CHANGES:
-        # The release with the change may have added this trial to an earlier experiment.
-        if getattr(stored.data, change.name) is None:
-            config = replace_config_values(config, {change.key: None})
+    if stored.data.token_targets is None:  # unlike the first trial, whose value `config` has
+        config = replace_config_values(config, {"data.token_targets": None})
     if changed := describe_differences(_flatten_config(stored), _flatten_config(config)):
         raise ConfigError(
             "--out",
@@ -203,38 +199,18 @@ def _load_resolved_config(topology: Path | None, overrides: Sequence[str] = ()) 
     evaluate = config.evaluate
     is_set = any(text.startswith("evaluate.metric=") for text in overrides)
     # A run's stored config.yaml spells out all keys, even those that the user never set.
-    if evaluate.model_fields_set >= FIRST_RELEASE_KEYS["Evaluate"] and not is_set:
+    if "format" in read_raw_config(topology) and not is_set:
         evaluate = type(evaluate)(**evaluate.model_dump(exclude_defaults=True))
     return config.model_copy(update={"evaluate": evaluate})
 
 
-def _apply_original_defaults(config: Config, experiment: Path, overrides: Sequence[str]) -> Config:
-    """Return a configuration with the defaults of the release that started the experiment.
+def _keep_experiment_settings(config: Config, experiment: Path) -> Config:
+    """Return a configuration that reads and splits data like the first trial of an experiment.
 
-    The trials are compared with each other, so the remaining trials must not use newer defaults.
+    The trials are compared with each other, so all of them must be scored on the same samples.
     """
     first_config = min(experiment.glob(f"*/{RunFiles.CONFIG}"), default=None)
-    if first_config is None or config.app is not None:
-        return config
-    config = inherit_reader_settings(config, first_config.parent, resumes=True)
-    given = {text.partition("=")[0] for text in overrides}
-    implied = _read_implied_defaults(first_config)
-    return replace_config_values(config, {key: implied[key] for key in implied.keys() - given})
-
-
-@functools.cache
-def _read_implied_defaults(file: Path) -> Mapping[str, Any]:
-    """Return the implied values of the newer keys that a stored configuration lacks.
-
-    The keys are dotted, and belong to the sections `algorithm` and `quorum`.
-    """
-    written = read_raw_config(file)
-    implied = {}
-    for key in PER_NODE_KEYS:
-        section, _, name = key.partition(".")
-        if section in ("algorithm", "quorum") and name not in written.get(section, {}):
-            implied[key] = getattr(getattr(_load_resolved_config(file), section), name)
-    return implied
+    return config if first_config is None else restore_kept_settings(config, first_config.parent)
 
 
 def _flatten_config(config: Config) -> dict[str, Any]:

@@ -7,13 +7,11 @@ node is a child like any other.
 
 from __future__ import annotations
 
-import functools
 import json
 import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from hierfl.config import read_config
 from hierfl.errors import ConfigError
 from hierfl.link import link_pb2 as pb
 from hierfl.process.replace_file import replace_file
@@ -103,15 +101,7 @@ class FreeNamePool:
 
 def make_entry_reply(entry: pb.Entry, config: str, name: str) -> pb.Place:
     """Return a registering node's name and the configuration, in a format that the node reads."""
-    return pb.Place(
-        config=config if entry.revision else convert_config_for_first_release(config), name=name
-    )
-
-
-@functools.cache
-def convert_config_for_first_release(config: str) -> str:
-    """Return the text of `Config.to_yaml` as a node of the first release can read it."""
-    return read_config(config).to_first_yaml()
+    return pb.Place(config=config, name=name)
 
 
 def _read_holders(file: Path) -> dict[str, str]:

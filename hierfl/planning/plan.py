@@ -150,8 +150,7 @@ def make_plan(config: Config, layout: Layout, buffers: int) -> RunPlan:
         if region.edges
     }
     for part in (downlink, *uplinks.values(), *vars(algorithm).values()):
-        if config.algorithm.zeros == "cancel":
-            halve_zeros(part)
+        halve_zeros(part)
         if not config.algorithm.largest_only:
             share_out(part, layout)
     drift = None
@@ -211,8 +210,6 @@ def count_exact_bases(config: Config) -> int:
 
     These are the bases that can become the run's model. Others may arrive rounded by the downlink.
     """
-    if config.algorithm.region_rule == "separate":
-        return 0
     return config.algorithm.rounds if may_keep_earlier_model(config) else 1
 
 
@@ -235,7 +232,6 @@ def _make_algorithm(config: Config, layout: Layout, ballots: int) -> Algorithm:
         momentum=config.algorithm.momentum,
         participation=config.algorithm.participation,
         tie=config.algorithm.tie,
-        zeros=config.algorithm.zeros,
         largest_only=config.algorithm.largest_only,
         options=config.algorithm.options,
         uplink=_make_uplink_codec(config, algorithm_type, layout),
@@ -243,11 +239,8 @@ def _make_algorithm(config: Config, layout: Layout, ballots: int) -> Algorithm:
         if config.channel and config.channel.averages
         else None,
         weight_decay=config.algorithm.weight_decay,
-        sums_decay=config.algorithm.decay_rule == "summed",
         # A subclass with a `change` of its own decides itself what the edges get.
-        corrects_regions=config.tree.has_regions
-        and config.algorithm.region_rule is None
-        and algorithm_type.change is EFLion.change,
+        corrects_regions=config.tree.has_regions and algorithm_type.change is EFLion.change,
         factors=resolve_rate_factors(rates, layout),
         summed=ballots if config.is_masked else 0,
         counts_late_ballots=config.quorum.counts_late_ballots,

@@ -17,10 +17,9 @@ from hierfl.checkpoint.store import make_private_folder
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.config.addresses import is_loopback, split_address
 from hierfl.config.digest import collect_run_values
-from hierfl.config.formats import RawConfig, make_app_run_header
 from hierfl.config.paths import make_paths_absolute
 from hierfl.config.secrets import choose_file_mode, protect_topology_file
-from hierfl.config.stored_reading import read_stored_config
+from hierfl.config.stored_config import read_run_release
 from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.file_names import NodeFiles, RunFiles
@@ -36,9 +35,11 @@ from hierfl.runs.resume import (
     ROUNDS_KEY,
     check_resumable,
     describe_differences,
+    describe_release_change,
     has_trained_checkpoint,
 )
 from hierfl.units import format_count
+from hierfl.version import __version__
 
 RESULT_FILES = (
     RunFiles.METRICS,
@@ -114,7 +115,7 @@ def claim_run_folder(
             if not launched:
                 stack.enter_context(hold_lock(folder / RunFiles.LOCK, str(folder)))
             if not launched and _clear_failed_start(config, folder, keep_same=resume):
-                _store_config(config, folder / RunFiles.CONFIG, stored={})
+                _store_config(config, folder / RunFiles.CONFIG)
             else:
                 refuse_existing_results(folder, resume)
                 _write_config(config, folder / RunFiles.CONFIG, source)
@@ -122,6 +123,8 @@ def claim_run_folder(
             is_trained = resume and has_trained_checkpoint(folder)
             if is_trained:
                 check_fit(folder)
+            if resume and not launched and _has_rounds(folder):
+                messages += describe_release_change(folder)
             if not launched and not (is_trained and [*nodes] == [CLOUD]):
                 messages += record_code(config, folder, resumes=resume and _has_rounds(folder))
             if out is None:
@@ -207,7 +210,7 @@ def change_run_config(
         with suppress(FileNotFoundError):
             summary.rename(renamed_summary)
         try:
-            _store_config(changed, file, read_stored_config(folder))
+            _store_config(changed, file, read_run_release(folder))
         except OSError:
             with suppress(FileNotFoundError):
                 renamed_summary.rename(summary)  # the number of rounds has not changed
@@ -309,7 +312,7 @@ def _clear_failed_start(config: Config, run_folder: Path, *, keep_same: bool) ->
 def is_generated_config(file: Path) -> bool:
     """Return whether `claim_run_folder` wrote this configuration file, rather than a user."""
     with suppress(OSError, ConfigError, UnicodeDecodeError):
-        expected = _format_config(load_config(file), read_stored_config(file.parent))
+        expected = load_config(file).to_yaml(read_run_release(file.parent))
         return expected == file.read_text(encoding="utf-8")
     return False
 
@@ -402,17 +405,10 @@ def report_write_errors(folder: Path) -> Iterator[None]:
         raise RunFailed(f"--out: {message}", remedy) from None
 
 
-def _store_config(config: Config, file: Path, stored: RawConfig) -> None:
-    """Write a run's config.yaml; it keeps the secrets, which a resumed run needs."""
-    text = _format_config(make_paths_absolute(config), stored)
+def _store_config(config: Config, file: Path, release: str = __version__) -> None:
+    """Write the config.yaml of a run that `release` began; a resumed run needs its secrets."""
+    text = make_paths_absolute(config).to_yaml(release)
     replace_file(file, text.encode(), mode=choose_file_mode(config))
-
-
-def _format_config(config: Config, stored: RawConfig) -> str:
-    """Return the text of a run's config.yaml; `stored` is its content so far, {} for a new run."""
-    if config.app is None:
-        return config.to_yaml()
-    return config.to_yaml(make_app_run_header(stored))
 
 
 def _write_config(config: Config, file: Path, source: Path | None) -> None:
@@ -421,7 +417,7 @@ def _write_config(config: Config, file: Path, source: Path | None) -> None:
     Addresses, timeouts and other keys that can differ between nodes may have changed since.
     """
     if not file.exists():
-        _store_config(config, file, stored={})
+        _store_config(config, file)
         return
     protect_topology_file(config, file)  # an existing file may be readable by all users
     if source is not None and source.exists() and file.samefile(source):

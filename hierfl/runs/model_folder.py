@@ -18,12 +18,12 @@ from typing import Any
 
 from hierfl.checkpoint.safetensors_format import read_json_header
 from hierfl.config import Config
-from hierfl.config.formats import make_change_marks, make_model_header, may_have_own_loader
 from hierfl.config.secrets import drop_cloud_secrets
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
 from hierfl.loader import add_search_folder
+from hierfl.migrate.run_config import make_format_header
 from hierfl.process.replace_file import replace_file, replace_folder, sync_files
 from hierfl.redaction import hide_value_secrets
 from hierfl.runs.adaptation_record import ADAPTATION_KEY
@@ -59,12 +59,14 @@ RUN_INFO_KEYS = (
 """The keys of `model.json` about the run: round, metrics, model hash, alarms, and `adapt`."""
 
 _STORED_DATA_KEYS = {
+    "class_order",
     "dataset",
     "encoder",
     "horizon",
     "split",
     "standardize",
     "stride",
+    "token_targets",
     "transforms",
     "window",
 }
@@ -85,19 +87,13 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
             stored_facts[key] = {"mean": moments.mean, "deviation": moments.deviation().tolist()}
     settings = config.model_dump(mode="json", include=STORED_CONFIG_KEYS)
     settings["data"] = {key: settings["data"][key] for key in sorted(_STORED_DATA_KEYS)}
-    if may_have_own_loader(settings) and config.data.class_order != "sorted":
-        settings["data"]["class_order"] = None  # its absence means sorted
-    settings["data"] |= make_change_marks(dict(config.data))
     if loss := config.loss.model_dump(mode="json", exclude_defaults=True):
         settings["loss"] = loss
     if config.include_files:  # for an export of this folder
         settings["include_files"] = config.include_files
-    stored_facts.pop("input_kind", None)  # beside the facts, where earlier releases ignore it
+    stored_facts.pop("input_kind", None)  # it stands beside the facts
     tree = {
-        **make_model_header(
-            RECENT_PAST_KEY in (run_info.get("anomaly_scorer") or ()),
-            has_unsorted_classes=list(facts.labels) != sorted(facts.labels),
-        ),
+        **make_format_header(),
         **hide_value_secrets("", settings, for_model=True),
         "input_kind": facts.input_kind,
         "learnt_from": stored_facts,

@@ -12,13 +12,13 @@ from typing import Any
 
 from hierfl.config import Config, load_config
 from hierfl.config.digest import collect_run_values
+from hierfl.config.kept_settings import inherit_reader_settings, restore_kept_settings
 from hierfl.config.paths import resolve_model_file
 from hierfl.config.run_folders import find_last_model as find_last_model  # noqa: PLC0414
 from hierfl.config.run_folders import find_run_model as find_run_model  # noqa: PLC0414
 from hierfl.config.run_folders import list_runs as list_runs  # noqa: PLC0414
 from hierfl.config.run_times import compute_next_start, get_period_s
 from hierfl.config.sections import Repeat
-from hierfl.config.stored_reading import inherit_reader_settings
 from hierfl.datastats.facts import Facts
 from hierfl.errors import HierflError, PayloadError
 from hierfl.file_names import RunFiles
@@ -126,7 +126,7 @@ class NextRun:
             and _has_same_config(config, last)
             and not (new_start and has_other_start(last, new_start))
         ):
-            return cls(inherit_reader_settings(config, last, resumes=True), last, last)
+            return cls(restore_kept_settings(config, last), last, last)
         config = inherit_reader_settings(config, last if model is None else model.parent)
         if not is_finished or new_start is not None:
             return cls(config, next_folder, last)

@@ -17,6 +17,7 @@ from hierfl.process.service_advice import NEW_RUN_ADVICE, choose_advice
 from hierfl.redaction import hide_value_secrets
 from hierfl.runs.earlier_results import has_results, move_results_aside
 from hierfl.runs.results import read_metrics
+from hierfl.version import __version__
 
 ACCEPT_LOSS_OPTION = "--accept-loss"
 
@@ -91,6 +92,20 @@ def check_resumable(
             )
         messages.append(f"{problem}; continuing without it")
     return messages
+
+
+def describe_release_change(folder: Path) -> list[str]:
+    """Return a message if another release has saved the last round of a topology's run."""
+    store = CheckpointStore(folder / RunFiles.CHECKPOINTS, CLOUD)
+    run = store.find_current_run()
+    last = None if run is None else store.open_run(run).read_best_or_last(arrays=())
+    if last is None or last.release == __version__:
+        return []
+    return [
+        f"hierfl {last.release} has saved this run up to round {last.round - 1}; it goes on under "
+        f"the rules of hierfl {__version__}, and keeps its split, scaling, class numbers and "
+        "privacy noise"
+    ]
 
 
 def has_trained_checkpoint(folder: Path) -> bool:

@@ -14,7 +14,7 @@ from typing import Annotated, Any
 from pydantic import BaseModel, Field
 
 from hierfl.config import CLOUD
-from hierfl.config.formats import check_format_supported
+from hierfl.config.stored_config import check_format_supported
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_unprintable

@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 
 from hierfl.config import Config, load_config, make_config
-from hierfl.config.formats import convert_model_header, make_format_header
 from hierfl.config.paths import find_model_description, resolve_model_file
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, PayloadError
 from hierfl.file_names import RunFiles
+from hierfl.migrate.run_config import make_format_header
 from hierfl.runs.repeated import read_run_facts
 
 STORED_CONFIG_KEYS = {"name", "seed", "task", "model", "data"}
@@ -62,7 +62,7 @@ def parse_model_json(file: Path) -> tuple[Config, Facts]:
         ConfigError: if the file is missing or damaged, or a later release has written it.
     """
     try:
-        tree = convert_model_header(json.loads(file.read_bytes()))
+        tree = json.loads(file.read_bytes())
         config = make_config(
             _PLACEHOLDER_TOPOLOGY
             | {key: tree[key] for key in ("loss", "include_files") if key in tree}

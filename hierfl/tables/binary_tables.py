@@ -59,7 +59,7 @@ class ParquetSource(TableSource):
 
     Args:
         path: the file.
-        has_former_rules: whether durations keep the file's unit; otherwise
+        has_basic_rules: whether durations keep the file's unit; otherwise
             they become seconds.
 
     Raises:
@@ -71,9 +71,9 @@ class ParquetSource(TableSource):
     decimal = "."
     names: tuple[str, ...]
 
-    def __init__(self, path: Path, has_former_rules: bool = False) -> None:
+    def __init__(self, path: Path, has_basic_rules: bool = False) -> None:
         self._path = path
-        self._has_former_rules = has_former_rules
+        self._has_basic_rules = has_basic_rules
         self._arrow = _import_extra("pyarrow", "parquet", path)
         self._compute = import_module("pyarrow.compute")
         with self._open_file() as file:
@@ -153,7 +153,7 @@ class ParquetSource(TableSource):
 
     def _convert_durations(self, cells: Any) -> Any:
         unit = cells.type.unit
-        if self._has_former_rules:
+        if self._has_basic_rules:
             warn_once_per_folder(
                 self._path,
                 f"durations are read in {unit}, the unit of this file, as by hierfl 0.3.0; the "
@@ -182,7 +182,7 @@ class WorkbookSource(TableSource):
     Args:
         path: the file.
         sheet: the name of the sheet; None: the first visible sheet that has cells.
-        has_former_rules: whether hidden sheets count as visible.
+        has_basic_rules: whether hidden sheets count as visible.
 
     Raises:
         DataError: if python-calamine is not installed.
@@ -192,7 +192,7 @@ class WorkbookSource(TableSource):
     separator = ","
     decimal = "."
 
-    def __init__(self, path: Path, sheet: str | None, has_former_rules: bool = False) -> None:
+    def __init__(self, path: Path, sheet: str | None, has_basic_rules: bool = False) -> None:
         calamine = _import_extra("python_calamine", "excel", path)
         try:
             check_unpacked_size(path)
@@ -201,7 +201,7 @@ class WorkbookSource(TableSource):
             visible = [
                 metadata.name
                 for metadata in workbook.sheets_metadata
-                if has_former_rules or metadata.visible == calamine.SheetVisibleEnum.Visible
+                if has_basic_rules or metadata.visible == calamine.SheetVisibleEnum.Visible
             ]
             cells = _load_sheet(workbook, path, sheet, visible)
         except (calamine.CalamineError, zipfile.BadZipFile, zlib.error, EOFError) as error:

@@ -230,7 +230,7 @@ class TimeSeriesIndex:
             max_step = _find_longest_bridge(steps, usual_step, max_step, self._settings.max_gap)
         goes_back = (steps < -HOUR_S) & (not self._is_one_series_per_file)
         after_gap = steps > max_step
-        if not (self._settings.has_former_rules or self._is_one_series_per_file):
+        if not (self._settings.has_basic_rules or self._is_one_series_per_file):
             after_gap |= _find_hidden_gaps(times[order], begins, max_step)
         skips_one_hour = steps[after_gap] == usual_step + HOUR_S
         is_clock_change = skips_one_hour & _is_daylight_saving_start(times[order[after_gap]])

@@ -71,9 +71,9 @@ def _open_source(path: Path, settings: Csv) -> TableSource:
     """Return the source of a file's lines; the file's first bytes decide the kind of source."""
     start = _read_signature(path)
     if is_parquet(start):
-        return ParquetSource(path, settings.has_former_rules)
+        return ParquetSource(path, settings.has_basic_rules)
     if is_workbook(path, start):
-        return WorkbookSource(path, settings.sheet, settings.has_former_rules)
+        return WorkbookSource(path, settings.sheet, settings.has_basic_rules)
     text = TextSource(path, settings)
     if start.startswith(GZIP_SIGNATURE):
         text.check_archive()

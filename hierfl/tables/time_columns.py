@@ -46,19 +46,19 @@ def find_time_columns(
     [3, 2, 0]
     """
     settings = settings or Csv()
-    if not names or settings.has_former_rules:
+    if not names or settings.has_basic_rules:
         names = [""] * len(sample)
     columns = _find_date_column(sample, names, settings)
     dates = parse_time_columns(sample, columns, settings)
     if not np.isfinite(dates).any() and (parts := _find_date_parts(sample, names)):
         columns = parts
         dates = parse_time_columns(sample, columns, settings)
-    known_dates = dates if settings.has_former_rules else dates[np.isfinite(dates)]
+    known_dates = dates if settings.has_basic_rules else dates[np.isfinite(dates)]
     are_months = len(columns) == 2
     if are_months or not len(known_dates) or (known_dates % DAY_S != 0).any():
         return columns
     others = [position for position in range(len(sample)) if position not in columns]
-    if settings.has_former_rules:
+    if settings.has_basic_rules:
         clocks = [
             [at]
             for at in others
@@ -105,7 +105,7 @@ def _find_date_column(sample: SampleCells, names: Sequence[str], settings: Csv) 
             continue
         times = parse_timestamps(cells, settings)
         is_date = is_date_or_time(cell) or not cell.replace(".", "", 1).isdecimal()
-        if not settings.has_former_rules and np.isfinite(parse_unix_times([cell])[0]):
+        if not settings.has_basic_rules and np.isfinite(parse_unix_times([cell])[0]):
             is_date = False
             low, high = _RECENT_RANGE_S
             if 100 * ((times < low) | (times >= high)).sum() > len(times):
@@ -127,7 +127,7 @@ def _find_date_column(sample: SampleCells, names: Sequence[str], settings: Csv) 
 
 def _find_time_cell(cells: Sequence[str], settings: Csv) -> str | None:
     """Return a column's first value if it is a time, or its last: clocks are set after a while."""
-    for ordered in (cells,) if settings.has_former_rules else (cells, cells[::-1]):
+    for ordered in (cells,) if settings.has_basic_rules else (cells, cells[::-1]):
         cell = next(filter(None, ordered), "")
         if is_date_or_time(cell):
             return cell

@@ -61,7 +61,7 @@ def parse_timestamps(
     [nan, 0.5, 1.0]
     """
     settings = settings or Csv()
-    if settings.has_former_rules and settings.long is None:
+    if settings.has_basic_rules and settings.long is None:
         return parse_former_timestamps(cells)
     times = _parse_iso_times(cells)
     if times is None:

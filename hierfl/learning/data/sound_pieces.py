@@ -43,7 +43,7 @@ class PiecePreparation(nn.Module):
 
     def __init__(self, settings: Sound) -> None:
         super().__init__()
-        self.fills_padding = not settings.has_former_rules
+        self.fills_padding = settings.padding != "zeros"
         self._is_relative = settings.levels == "relative"
         octaves = np.log2(list_band_corners(settings.bands, settings.max_frequency)[1:-1])
         lines = np.vander(octaves, 2)

@@ -135,7 +135,7 @@ class BasePredictor(ABC):
             )
         given = [*columns.values()]
         cells = [given[place] for place in positions]
-        if not self.csv_settings.has_former_rules:
+        if not self.csv_settings.has_basic_rules:
             cells = [*map(convert_durations, cells)]
         is_row = all(np.ndim(cell) == 0 for cell in cells)
         rows = self.columns.encode_rows([[cell] for cell in cells] if is_row else cells)

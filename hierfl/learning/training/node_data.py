@@ -360,8 +360,6 @@ def _convert_user_data(
     size = choose_loader_batch_size(config, node) if is_trained else None
     has_own_loss = has_own_method(task, "loss")
     data = convert_loader_results(data, choose_sample_form(task), size, has_own_loss)
-    if config.data.short_test_batch == "evaluated":  # a run that 0.9.0 began
-        data = replace(data, test_drop_last=False)
     return replace(data, remarks=(*data.remarks, *_describe_unused_parts(config, data)))
 
 

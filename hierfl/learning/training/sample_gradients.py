@@ -69,9 +69,6 @@ def is_linear_chain(task: Task, model: FlatModel) -> bool:
     """
     if type(task) not in (Classification, Regression, Reconstruction):
         return False
-    # A program can use the task by itself, without a configuration.
-    if hasattr(task, "config") and task.config.loss.normalize:
-        return False
     layers = [*model.module] if type(model.module) is nn.Sequential else []
     names = [
         f"{number}.{kind}"

@@ -264,8 +264,8 @@ class Classification(Task):
         """Return the mean cross-entropy; with `loss.balance`, all classes weigh the same."""
         outputs, labels = self._compute_logits_and_labels(model, batch)
         weights = self._compute_class_weights(labels.device, outputs.shape[1])
-        if weights is None or self.config.loss.normalize == "batch":
-            return functional.cross_entropy(outputs, labels, weights)
+        if weights is None:
+            return functional.cross_entropy(outputs, labels)
         # PyTorch's mean divides by the batch's weights, which cancels them if it has one class.
         return functional.cross_entropy(outputs, labels, weights, reduction="none").mean()
 
@@ -284,7 +284,7 @@ class Classification(Task):
             "accuracy": int((outputs.argmax(1) == labels).sum()),
         }
         weights = self._compute_class_weights(labels.device, outputs.shape[1])
-        if weights is None or self.config.loss.normalize == "batch":
+        if weights is None:
             return sums
         # A class without training samples cannot be learnt, and must not dominate the loss.
         is_trained = self._count_samples_per_output(labels.device, len(weights)) > 0
@@ -351,8 +351,7 @@ class Classification(Task):
         if not self.facts.counts:
             return None
         counts = self._count_samples_per_output(device, width)
-        sizes = counts if self.config.loss.normalize == "batch" else counts[counts > 0]
-        return sizes.mean() / counts.clamp(min=1)
+        return counts[counts > 0].mean() / counts.clamp(min=1)
 
 
 def _count_needed_outputs(facts: Facts) -> int:

@@ -16,12 +16,12 @@ from pathlib import Path
 import numpy as np
 
 from hierfl.config import CLOUD, Config
-from hierfl.config.formats import get_dotted_value
-from hierfl.config.stored_reading import read_stored_config
+from hierfl.config.stored_config import read_stored_config
 from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.learning.data.identities import Hashes, hash_texts
 from hierfl.learning.training.node_data import NodeData
 from hierfl.process.replace_file import replace_file
+from hierfl.raw_config import get_dotted_value
 from hierfl.runs.repeated import list_runs
 from hierfl.runs.stored_model import StoredModel
 

@@ -38,7 +38,7 @@ def load(tmp_path):
 
     def load_data(*sets):
         config = load_config(None, [*SETS, f"data.root={tmp_path}/pi", *sets])
-        return load_cloud_data(config, tmp_path / "run")
+        return load_cloud_data(config)
 
     return load_data
 

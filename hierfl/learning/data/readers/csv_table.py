@@ -234,7 +234,7 @@ def read_csv(
     categories, labels = _sort_words(source, settings, features, columns, tables)
 
     indicated = _choose_indicated_columns(settings, features, tables, window, scores_inputs)
-    fills_targets = bool(horizon) and not settings.has_former_rules
+    fills_targets = bool(horizon) and not settings.has_basic_rules
     samples: list[Batch] = []
     notes: list[DataNote] = []
     for split, split_paths in zip(splits, paths, strict=True):

@@ -266,8 +266,8 @@ class RowSelection:
         """Return whether there are made-up samples to leave out; warn if they will be scored."""
         if not is_made_up.any():
             return False
-        if self._settings.has_former_rules:
-            remedy = f"set {CSV_KEY}.rules: current"
+        if self._settings.has_basic_rules:
+            remedy = f"set {CSV_KEY}.rules: full"
         elif is_made_up.mean() >= max_share and self.scores_inputs:
             self._keeps_filled_inputs = True
             return False

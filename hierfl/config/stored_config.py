@@ -1,0 +1,93 @@
+"""Reads the configuration in a run folder or a model folder as plain data, in today's format."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from hierfl.config.paths import resolve_model_file
+from hierfl.errors import ConfigError
+from hierfl.file_names import RunFiles
+from hierfl.migrate.run_config import (
+    check_format_number,
+    describe_reader_changes,
+    make_format_header,
+    migrate_config,
+)
+from hierfl.raw_config import RawConfig, get_dotted_value
+from hierfl.version import __version__
+
+
+def read_stored_config(folder: Path) -> RawConfig:
+    """Return the raw configuration in a run folder or a model folder; {} if it has no valid one."""
+    with suppress(ConfigError):  # whoever opens the folder reports that
+        return migrate_config(_read_as_stored(folder), last_model=locate_last_description(folder))
+    return {}
+
+
+def read_run_release(folder: Path) -> str:
+    """Return the release that began the run in a folder; this release if there is no run."""
+    return str(read_stored_config(folder).get("release", __version__))
+
+
+def read_migrated_values(folder: Path, keys: Iterable[str]) -> dict[str, Any]:
+    """Return the values that a migration gives to those of some dotted keys that a run left unset.
+
+    The topology of such a run does not have these values, although the run depends on them.
+    """
+    stored = _read_as_stored(folder)
+    migrated = read_stored_config(folder)
+    return {
+        key: value
+        for key in keys
+        if (value := get_dotted_value(migrated, key)) and not get_dotted_value(stored, key)
+    }
+
+
+def locate_last_description(folder: Path) -> Path:
+    """Return the path of the description of a folder's last model, such as `model.json`."""
+    return resolve_model_file(folder).with_suffix(".json")
+
+
+def describe_release_changes(folder: Path) -> str:
+    """Describe which release made a run, and how its readers differed; "" for this release."""
+    release = read_run_release(folder)
+    if release == __version__:
+        return ""
+    description = f"hierfl {release} created this run, but the installed version is {__version__}"
+    if changes := describe_reader_changes(_read_as_stored(folder)):
+        description += f", in which {changes}"
+    return f"{description}. If the data are unchanged, replay it with hierfl {release}."
+
+
+def check_format_supported(file: Path) -> None:
+    """Check the format number in the first lines of a run's `config.yaml`.
+
+    A missing file, or a file without a number, passes.
+
+    Raises:
+        IncompatibleReleaseError: if the file has a later format.
+    """
+    with suppress(OSError, ValueError, KeyError), file.open(encoding="utf-8") as lines:
+        head = dict(
+            line.strip().split(": ", 1) for line in islice(lines, len(make_format_header()))
+        )
+        check_format_number(int(head["format"]), head["release"], str(file))
+
+
+def _read_as_stored(folder: Path) -> RawConfig:
+    tree: object = None
+    run = folder / RunFiles.CONFIG
+    model = folder / RunFiles.DESCRIPTION
+    with suppress(OSError, ValueError, yaml.YAMLError):
+        if model.exists() and not run.exists():
+            tree = json.loads(model.read_bytes())
+        else:
+            tree = yaml.safe_load(run.read_bytes())
+    return tree if isinstance(tree, dict) else {}
