@@ -9,6 +9,7 @@ reports a difference with the commands that replace the containers.
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
@@ -27,7 +28,7 @@ from hierfl.process.compose_origin import (
     format_file_name,
     make_copy_name,
 )
-from hierfl.quoting import format_bash_command
+from hierfl.quoting import escape_unprintable
 from hierfl.runs.earlier_results import has_results
 from hierfl.runs.folder import describe_config_changes
 from hierfl.units import join_names
@@ -133,7 +134,8 @@ def format_restart_commands(run: Path | None, needs_new_file: bool = False) -> s
     if run is not None:
         prefix = origin.get_container_prefix(run)
         copy = make_copy_name(prefix)
-        commands.append(format_bash_command(["docker", "cp", f"{prefix}-{CLOUD}:{run}", copy]))
+        words = ["docker", "cp", f"{prefix}-{CLOUD}:{run}", copy]
+        commands.append(escape_unprintable(shlex.join(words)))
         if origin.has_app:
             commands.append(f"docker cp {prefix}-{CLOUD}:{layout.WORK_PATH} {copy}")
     # Before the file is replaced, since only the old one knows the volumes of removed nodes.

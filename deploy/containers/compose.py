@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from ipaddress import ip_address
@@ -44,7 +45,7 @@ from hierfl.process.compose_origin import (
 from hierfl.process.container_advice import is_in_container
 from hierfl.quoting import (
     escape_compose_value,
-    format_bash_command,
+    escape_unprintable,
     format_path_argument,
     format_yaml_comment,
 )
@@ -142,7 +143,8 @@ def render_compose_file(
         _check_project_name(project_name)
         arguments += ["--project-name", project_name]
         remarks.append(f"Name this file {file}, and start it with: docker compose -f {file} up")
-    command = f"{_format_program(topology, build, image)} compose {format_bash_command(arguments)}"
+    typed_arguments = escape_unprintable(shlex.join(arguments))
+    command = f"{_format_program(topology, build, image)} compose {typed_arguments}"
     _add_origin(services, project, f"{command} > {file}", project_name)
     if config.app is not None:
         remarks += _iter_app_remarks(project, services[CLOUD]["container_name"], internet)
@@ -150,7 +152,7 @@ def render_compose_file(
     for line in (*file_notes, *remarks, *_iter_missing_certificates(project)):
         report(line)
     header = [
-        f"Made by: hierfl compose {format_bash_command(arguments)}",
+        f"Made by: hierfl compose {typed_arguments}",
         "Paths are relative to this file. See `hierfl docs containers`.",
         *remarks,
     ]
@@ -312,4 +314,4 @@ def _iter_missing_certificates(project: ComposeProject) -> Iterator[str]:
     certs = project.own_certs
     if certs is not None and not os.path.exists(certs / "ca.crt"):
         command = ["certs", format_path_argument(project.topology), "--out", str(certs)]
-        yield f"Before `docker compose up`, run: hierfl {format_bash_command(command)}"
+        yield f"Before `docker compose up`, run: hierfl {escape_unprintable(shlex.join(command))}"

@@ -7,10 +7,10 @@ runs the same script on its own machine.
 from __future__ import annotations
 
 import re
+import shlex
 from dataclasses import dataclass
 
 from hierfl.deploy.ssh.scripts import build_script_call
-from hierfl.quoting import format_bash_command
 
 DEFAULT_IW = "/usr/sbin/iw"
 
@@ -92,8 +92,8 @@ def _describe_power_saving(interface: str, connection: str, iw: str) -> HostRisk
             'ACTION=="add", SUBSYSTEM=="net", ENV{DEVTYPE}=="wlan", '
             f'RUN+="{iw} dev $name set power_save off"'
         )
-        for_good = f"{format_bash_command(['echo', rule])} | sudo tee {UDEV_RULE_FILE}"
-    at_once = format_bash_command(["sudo", iw, "dev", interface, "set", "power_save", "off"])
+        for_good = f"{shlex.join(['echo', rule])} | sudo tee {UDEV_RULE_FILE}"
+    at_once = shlex.join(["sudo", iw, "dev", interface, "set", "power_save", "off"])
     return HostRisk(
         "Wi-Fi",
         f"power saving is on for {interface}, which can delay each round trip over Wi-Fi.",
