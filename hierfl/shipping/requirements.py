@@ -85,7 +85,6 @@ EXTRA_RULES = (
     _make_table_rule(".parquet", "parquet"),
     _make_table_rule(".xls", "excel"),
     make_reader_rule("images", "photos", is_optional=True),
-    make_reader_rule("sound", "sound", is_optional=True),
     *map(_make_exporter_rule, MetricExporters.model_fields),
 )
 
