@@ -44,8 +44,6 @@ from __future__ import annotations
 import os as _os
 import sys as _sys
 
-from hierfl.compat import importer as _importer
-
 # gRPC reads this variable at import. By default, gRPC's fork handlers restart its threads in a
 # forked child (such as a DataLoader worker), where they crash on the parent's connections.
 if "grpc" not in _sys.modules:
@@ -128,8 +126,6 @@ __all__ = [
 if not _os.path.isdir(f"{__path__[0]}/cloud"):
     __path__.append(f"{__path__[0]}/..")
 
-_importer.install_import_hook()
-
 _MODULES = {
     "Abstention": "hierfl.algorithms.base",
     "Algorithm": "hierfl.algorithms.base",
@@ -179,7 +175,7 @@ def __getattr__(name: str) -> object:
         home = import_module(_MODULES[name])
         value = home if home.__name__ == f"{__name__}.{name}" else getattr(home, name)
     else:
-        return _importer.find_missing_attribute(_sys.modules[__name__], name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     globals()[name] = value
     return value
 

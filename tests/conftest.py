@@ -155,14 +155,6 @@ def users_modules_go(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
             del sys.modules[name]
 
 
-@pytest.fixture(autouse=True)
-def forget_former_name_warnings() -> None:
-    """Let a former name warn in each test, although hierfl warns only once in a process."""
-    from hierfl.deprecation import warn_of_former_name
-
-    warn_of_former_name.cache_clear()
-
-
 @pytest.fixture
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """An `InventoryHost` in the test's folder, with stand-ins for ssh and systemd."""

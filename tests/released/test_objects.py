@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-RELEASES = sorted(file.parent for file in Path(__file__).parent.glob("*/names.txt"))
+RELEASES = sorted(file.parent for file in Path(__file__).parent.glob("*/objects.pickle"))
 
 
 def check_objects(release: Path) -> int:

@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Iterator
-from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
 from pathlib import Path
 
 import pytest
 
 from tests.released.history import COMMITS
-from tests.released.kept_names import HERE, NOT_KEPT, is_kept
 from tests.support.nodes import warm_start
 
+HERE = Path(__file__).parent
 PROGRAMS = sorted(file.parent for file in HERE.glob("*/*/run.sh"))
 QUICK_PROGRAM = HERE / "01ac878/07-stored-run"
 
@@ -54,22 +51,4 @@ def test_a_program_of_a_release_works(program: Path) -> None:
 
 
 def test_the_tests_of_the_history_know_each_release() -> None:
-    assert {*COMMITS} == {file.parent.name for file in HERE.glob("*/names.txt")}
-
-
-@pytest.fixture(scope="module")
-def other_process() -> Iterator[ProcessPoolExecutor]:
-    """A former name warns only once in a process, and other tests expect that warning."""
-    with ProcessPoolExecutor(1, get_context("spawn")) as process:
-        yield process
-
-
-@pytest.mark.parametrize("release", sorted(file.parent.name for file in HERE.glob("*/names.txt")))
-def test_the_public_names_of_a_release_are_kept(
-    release: str, other_process: ProcessPoolExecutor
-) -> None:
-    lines = (HERE / release / "names.txt").read_text().splitlines()
-    lines = [line for line in lines if not line.startswith(NOT_KEPT)]
-    kept = other_process.map(is_kept, lines, chunksize=len(lines))
-    lost = [line for line, holds in zip(lines, kept, strict=True) if not holds]
-    assert lines and not lost, "\n".join(lost)
+    assert {*COMMITS} == {file.parent.name for file in HERE.glob("*/objects.pickle")}

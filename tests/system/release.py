@@ -46,7 +46,6 @@ EXTRAS = {
     "pretrained": "sentence_transformers, timm",
     "privacy": "dp_accounting",
     "prometheus": "prometheus_client",
-    "sound": "soundfile",
     "tensorboard": "tensorboard",
     "wandb": "wandb",
 }
@@ -95,15 +94,11 @@ def check_wheel(wheel: Path, version: str) -> None:
         ["git", "ls-files", "hierfl", *roles], cwd=ROOT, capture_output=True, text=True, check=True
     ).stdout
     files = {name if name.startswith("hierfl/") else f"hierfl/{name}" for name in listed.split()}
-    moved = ("compat/former_names.pth", "compat/former_roles.py")
-    missing = files - held - {f"hierfl/{name}" for name in (*moved, *roles)}
+    missing = files - held - {f"hierfl/{name}" for name in roles}
     assert not missing, f"{wheel.name} lacks {sorted(missing)}"
-    expected = {
-        "hierfl",
-        "hierfl_former_names.pth",
-        "_hierfl_former_roles.py",
-        f"hierfl-{version}.dist-info",
-    }
+    startup_files = [name for name in held if name.endswith(".pth")]
+    assert not startup_files, f"every Python program of a user would run {startup_files}"
+    expected = {"hierfl", f"hierfl-{version}.dist-info"}
     others = {name.partition("/")[0] for name in held} - expected
     assert not others, f"{wheel.name} holds {sorted(others)}"
     assert "hierfl/docs/reference/topology.md" in held

@@ -127,31 +127,3 @@ def test_an_app_has_modules_of_its_own_with_these_names(form: str, tmp_path: Pat
     done = run(SCRIPT, "flower", "run", "app", *config, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert len(json.loads((tmp_path / "results").read_text())) == 2
-
-
-FORMER = """
-import sys, warnings
-warnings.simplefilter("error" if "error" in sys.argv else "ignore")
-from cloud.views.base import RoundEvaluated
-import deploy.flower.edge_tier, hierfl
-from hierfl.cloud.views import base
-assert RoundEvaluated is base.RoundEvaluated and hierfl.cloud.views.base is base
-assert deploy.flower.edge_tier.__spec__.name == "hierfl.deploy.flower.edge_tier"
-"""
-
-
-@pytest.mark.medium
-@pytest.mark.cold_start  # the program imports a role before hierfl
-def test_the_roles_can_be_imported_by_their_former_names(tmp_path: Path) -> None:
-    (tmp_path / "program.py").write_text(FORMER)
-    done = run([sys.executable], "program.py", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    done = run([sys.executable], "program.py", "error", cwd=tmp_path)
-    assert "FutureWarning: cloud.views is now hierfl.cloud.views" in done.stderr
-
-
-def test_a_module_of_the_users_comes_before_a_former_name(tmp_path: Path) -> None:
-    (tmp_path / "cloud.py").write_text("mine = 7")
-    (tmp_path / "program.py").write_text("import hierfl, cloud; assert cloud.mine == 7")
-    done = run([sys.executable], "program.py", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr

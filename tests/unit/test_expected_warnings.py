@@ -8,7 +8,6 @@ import pytest
 
 from hierfl import ResultWarning
 from hierfl.api.run import warn_of_results
-from hierfl.deprecation import warn_of_former_name
 from tests.support.suite.expected_warnings import allow_warnings, expect_warnings
 
 
@@ -19,14 +18,6 @@ def warn_of_run(*lines: str) -> None:
 def test_an_unexpected_warning_about_a_result_is_an_error() -> None:
     with pytest.raises(ResultWarning, match="run: few steps"):
         warn_of_run("few steps")
-
-
-@pytest.mark.parametrize("attempt", range(2))
-def test_a_former_name_is_an_error_even_if_an_earlier_test_has_expected_it(attempt: int) -> None:
-    with pytest.raises(FutureWarning, match="old is now new"):
-        warn_of_former_name("old", "new")
-    with pytest.warns(FutureWarning, match="old is now new"):
-        warn_of_former_name("old", "new")
 
 
 def test_exactly_the_expected_warnings_must_be_issued() -> None:

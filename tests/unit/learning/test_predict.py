@@ -91,15 +91,6 @@ def test_tables_of_any_library_are_matched_by_name(garden, kind):
     assert model.predict(tables()[kind]).tolist() == ["dry", "wet"]
 
 
-def test_columns_can_be_given_in_the_former_way(garden):
-    soil, heat = np.array([10.0, 60.0, np.nan]), np.full(3, 20.0)
-    model = api.load_model(garden).predictor
-    assert model.facts.sources == ("heat", "soil", "town")
-    with pytest.warns(FutureWarning, match=r"of_columns.* is now scores"):
-        scores = model.of_columns([heat, soil], [["Oslo", "Bern", None]])
-    assert scores["class"].tolist() == ["dry", "wet", None]
-
-
 def test_one_row_gaps_and_unknown_words(garden, caplog):
     model = api.load_model(garden)
     assert model.predict({"Soil": 61, "heat": 19, "town": "Rome"}).tolist() == ["wet"]
