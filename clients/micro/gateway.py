@@ -197,10 +197,6 @@ class BoardSession:
         store = CheckpointStore(self._state_folder, self._name, shared_config_values(self._config))
         device = BoardDevice(self._name, self._config, trainer, store)
 
-        def join_run(welcome: pb.Welcome) -> None:
-            device.parent_revision = welcome.revision
-            device.join_run(welcome.run)
-
         def vote(request: pb.StepRequest) -> pb.Ballot | pb.OutOfSync:
             # A killed edge's gateway outlives it by seconds. If it served the restarted edge, it
             # could end just before the run, which would then not wait for the new gateway.
@@ -215,7 +211,7 @@ class BoardSession:
             votes_in_thread=True,
             max_frame=device.plan.max_frame_bytes,
             loop=self._loop,
-            on_welcome=join_run,
+            on_welcome=lambda welcome: device.join_run(welcome.run),
             position=lambda: device.position,
         )
         link.serve()
