@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from difflib import get_close_matches
 
 from hierfl.algorithms.base import Algorithm
@@ -43,9 +42,6 @@ BUILT_IN_ALGORITHMS: dict[str, type[Algorithm]] = {
     "sparseloco": SparseLoCo,
 }
 
-USER_CLASS_ADAPTERS: list[Callable[[type[Algorithm]], type[Algorithm]]] = []
-"""Functions through which a user's class is passed when it is loaded; higher layers add them."""
-
 
 def load_algorithm_class(name: str) -> type[Algorithm]:
     """Return an algorithm by the name of a built-in one or by a "module:attribute" reference.
@@ -70,8 +66,6 @@ def load_algorithm_class(name: str) -> type[Algorithm]:
             "algorithm.name",
             f"{name} is not a subclass of hierfl.Algorithm",
         )
-    for adapt in USER_CLASS_ADAPTERS:
-        loaded_class = adapt(loaded_class)
     if missing := sorted(loaded_class.__abstractmethods__):
         raise ConfigError(
             "algorithm.name",

@@ -242,6 +242,3 @@ SECURE_SUM_VARIANTS: dict[type[Algorithm], type[Algorithm]] = {
     EFFedAvg: SummedEFFedAvg,
 }
 """For each algorithm with error feedback, the class that replaces it with `secure-sum`."""
-
-CommonScales = RowColumnMeans
-"""The name of `RowColumnMeans` in earlier releases."""

@@ -188,7 +188,3 @@ class EFSignRound(AveragingRound):
         )
         self._state["unreported"] += sent
         return payload
-
-
-ScaledSigns = EFSignRound
-"""The name of `EFSignRound` in earlier releases."""

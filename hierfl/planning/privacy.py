@@ -17,7 +17,6 @@ from functools import lru_cache
 from importlib import import_module
 from pathlib import Path
 
-from hierfl.algorithms.base import Algorithm
 from hierfl.config import Config
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.features import TASKS_WITH_NOISY_METRICS
@@ -48,12 +47,11 @@ MAX_NOISE_SHARE = 0.2
 """`validate` warns if the noise in the mean of all gradients of a run is above this, in `clip`."""
 
 
-def resolve_privacy_noise(config: Config, algorithm_type: type[Algorithm] | None = None) -> Config:
+def resolve_privacy_noise(config: Config) -> Config:
     """Fill in the noise multipliers for differential privacy, and turn off the reporting of losses.
 
     Args:
         config: the configuration; without differential privacy it is returned unchanged.
-        algorithm_type: not used; earlier releases pass it.
 
     Raises:
         ConfigError: if dp-accounting is not installed, or if no noise is sufficient.
