@@ -269,25 +269,6 @@ def fingerprint_app(config: Config, app: FlowerApp) -> EnvironmentFingerprint:
     return replace(found, code=code, tolerant=config.allow_differences)
 
 
-def fingerprint_app_code(folder: Path) -> str:
-    """Return the SHA-256, in hex, of the names and contents of an app's pyproject.toml and modules.
-
-    Devices of releases up to 0.3.0 send this hash instead of `fingerprint_app`.
-
-    Raises:
-        ConfigError: if a file cannot be read.
-    """
-    digest = hashlib.sha256()
-    for file in sorted([folder / "pyproject.toml", *iter_app_modules(folder)]):
-        try:
-            content = hashlib.sha256(read_user_file(file)).hexdigest()
-        except OSError as error:
-            raise ConfigError(str(file), f"cannot be read: {error.strerror}") from None
-        line = f"{file.relative_to(folder).as_posix()} {content}\n"
-        digest.update(line.encode(errors="surrogateescape"))
-    return digest.hexdigest()
-
-
 def iter_app_modules(folder: Path) -> Iterator[Path]:
     """Yield an app's Python files; hidden folders and virtual environments are skipped."""
     for directory, folders, files in os.walk(folder):

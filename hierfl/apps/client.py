@@ -22,7 +22,7 @@ from hierfl.apps.app import (
 from hierfl.apps.attendance import PLACEMENT_KEY, PlacementNotice, pop_record
 from hierfl.apps.device_state import DeviceStateKeeper, replace_state
 from hierfl.apps.device_votes import add_vote_mods, enable_votes
-from hierfl.apps.state_records import MessageStamp, read_stamp
+from hierfl.apps.state_records import read_stamp
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.config import Config
 from hierfl.config.node_config import AppNodeConfigs
@@ -35,7 +35,6 @@ from hierfl.link.client import serve_clients
 from hierfl.link.connections import ConnectionPool
 from hierfl.link.exchange import NO_REPLY_ERROR_CODE
 from hierfl.link.failover_client import FailoverClient, make_failover_client
-from hierfl.link.frames import REVISION_KEEPS_APP_STATE
 from hierfl.link.options import ChildOptions, make_child_options
 from hierfl.link.usage_reporter import UsageReporter
 from hierfl.process.heap import keep_freed_memory
@@ -43,10 +42,7 @@ from hierfl.telemetry.costs import CostReporter
 from hierfl.telemetry.progress import CostsMessage, encode_progress_json
 from hierfl.tls.policy import load_identity, warn_of_expiry
 
-log = logging.getLogger("hierfl.deploy.flower_app.client")  # users filter logs by this name
-
-MIN_REVISION_RESTORING_ARRAYS = 4
-"""The first protocol revision in which parents restore the arrays that a reply omits."""
+log = logging.getLogger(__name__)
 
 
 class DeviceClientApp(ClientApp):
@@ -55,21 +51,18 @@ class DeviceClientApp(ClientApp):
     Messages are addressed to the context's node id, which is unique in the whole tree, instead of
     the device's id at its edge. The record that hierfl adds for edges is removed.
     As in Flower's simulation, an exception undoes what the app has written to `context.state` for
-    that message. With `one_bit`, the mod `onebit` comes before the app's own.
-
-    Attributes:
-        omits_unchanged_arrays: whether replies omit the arrays that the app has not changed.
+    that message. With `one_bit`, the mod `onebit` comes before the app's own. Replies omit the
+    arrays that the app has not changed, and the parent restores them.
     """
 
     def __init__(self, app: ClientApp, *, one_bit: bool = False) -> None:
         super().__init__()
         self._app = app
         self._one_bit = one_bit
-        self.omits_unchanged_arrays = False
 
     def __call__(self, message: Message, context: Context) -> Message:
         message.content.pop(NODE_METRICS_KEY, None)
-        sent = unchanged_arrays.copy_request_arrays(message) if self.omits_unchanged_arrays else {}
+        sent = unchanged_arrays.copy_request_arrays(message)
         node_id_at_parent = message.metadata.dst_node_id
         message.metadata.dst_node_id = context.node_id
         state = deepcopy(context.state)  # cheap: the immutable bytes of arrays are not copied
@@ -118,19 +111,14 @@ class _DeviceAtParent(ClientApp):
         super().__init__()
         self._device = device
         self._parent = parent
-        self._omits_unchanged_arrays = False
-        self._has_stamps = False
 
     def handle_welcome(self, welcome: pb.Welcome) -> None:
-        """Note the parent's run, and what the parent understands."""
+        """Note the parent's run."""
         self._device.join_run(welcome.run)
-        self._has_stamps = welcome.revision >= REVISION_KEEPS_APP_STATE
-        self._omits_unchanged_arrays = welcome.revision >= MIN_REVISION_RESTORING_ARRAYS
 
     def __call__(self, message: Message, context: Context) -> Message:
         device = self._device
-        # An older edge may pass on its own stamp, the same in all its rounds.
-        stamp = read_stamp(message.content) if self._has_stamps else MessageStamp()
+        stamp = read_stamp(message.content)
         notice = pop_record(message.content, PLACEMENT_KEY, PlacementNotice)
         last = device.notice
         # An edge that was stopped or cut off must not take the device back to an old round.
@@ -139,7 +127,6 @@ class _DeviceAtParent(ClientApp):
             return Message(Error(NO_REPLY_ERROR_CODE, "it is at another edge"), reply_to=message)
         device.notice = notice
         device.follow(self._parent)
-        device.app.omits_unchanged_arrays = self._omits_unchanged_arrays
         if device.state_keeper is None:
             return device.app(message, device.context)
         return device.state_keeper.answer_message(device.app, message, device.context, stamp)

@@ -30,7 +30,7 @@ from hierfl.checkpoint.state import Checkpoint, JsonValue
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.errors import CheckpointError
 
-log = logging.getLogger("hierfl.deploy.flower_app.device_state")  # users filter logs by this name
+log = logging.getLogger(__name__)
 
 STATE_PART = "context"
 """The part of a device's checkpoints that has its `context.state`."""
@@ -168,9 +168,6 @@ class DeviceStateKeeper:
 
     def _save_state(self, state: SerializedState, stamp: MessageStamp) -> None:
         if state == self._current and not self._problem:
-            return
-        if not stamp.position:
-            self._note_problem("a parent has hierfl 0.9.0 or earlier; upgrade it")
             return
         if state != self._current or not self._versions:
             self._versions.append(_StateVersion(self._last_number + 1, stamp.position))

@@ -38,7 +38,6 @@ from hierfl.learning.runtime.torch_settings import configure_torch_for_app
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import wait_for_address
 from hierfl.link.flower_compat import ensure_task_identity
-from hierfl.link.frames import REVISION_RELAYS_MESSAGES
 from hierfl.link.loop import LinkLoop
 from hierfl.link.vote_counts import VoteCounts
 from hierfl.loader import add_search_folder
@@ -47,7 +46,7 @@ from hierfl.membership.policy import count_needed_children
 from hierfl.telemetry.progress import AppTotals, LinkTraffic, StepDone, VotesCounted
 from hierfl.telemetry.tier_traffic import TierTraffic
 
-log = logging.getLogger("hierfl.deploy.flower_app.edge")  # users filter logs by this name
+log = logging.getLogger(__name__)
 
 
 def run_app_edge(config: Config, name: str, state: Path) -> None:
@@ -194,8 +193,7 @@ class AppEdgeProcess(EdgeShell):
         """Begin to listen at the parent's first welcome."""
         # Flower takes the run id of the messages to the children from the task identity.
         ensure_task_identity(derive_flower_run_id(welcome.run))
-        if welcome.revision >= REVISION_RELAYS_MESSAGES:
-            self._device_reporter.restart()
+        self._device_reporter.restart()
         self._open_grid(welcome)
 
     def _handle_news(self, news: LinkNews) -> None:

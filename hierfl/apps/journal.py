@@ -56,7 +56,7 @@ from hierfl.process.replace_file import replace_file
 from hierfl.process.retry import retry_temporary_errors
 from hierfl.runs.earlier_results import copy_results_aside, find_unused_path, link_or_copy
 
-log = logging.getLogger("hierfl.deploy.flower_app.journal")  # users filter logs by this name
+log = logging.getLogger(__name__)
 
 LENGTH_FIELD_BYTES = 8
 

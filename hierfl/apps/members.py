@@ -30,7 +30,7 @@ from hierfl.protocol.placement import DevicePlacement
 from hierfl.rounds.placer import DevicePlacer
 from hierfl.runs.participation import decode_absent_nodes, encode_absent_nodes
 
-log = logging.getLogger("hierfl.deploy.flower_app.members")  # users filter logs by this name
+log = logging.getLogger(__name__)
 
 POLL_S = 0.5
 """Seconds between two looks at the children while a parent waits; a change wakes it at once."""

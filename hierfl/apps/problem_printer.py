@@ -20,7 +20,7 @@ from hierfl.runs.result_warnings import ResultWarnings
 from hierfl.telemetry.progress import DeviceStates, VotesCounted
 
 # Users filter logs by this name.
-log = logging.getLogger("hierfl.deploy.flower_app.problem_printer")
+log = logging.getLogger(__name__)
 
 
 def is_stderr_same_as_stdout() -> bool:

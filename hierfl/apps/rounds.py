@@ -49,7 +49,7 @@ from hierfl.flower.wire import get_error_reason, is_missing_model_reply
 from hierfl.link.traffic import NO_FAULTS, FaultCounts, TrafficLedger
 from hierfl.link.vote_counts import VoteCounts
 from hierfl.planning.forecast import TrafficForecast
-from hierfl.runs.metric_keys import add_app_aliases, get_line_columns
+from hierfl.runs.metric_keys import get_line_columns
 from hierfl.runs.node_recorder import NodeRecorder
 from hierfl.runs.node_table import EVALUATE_PHASE, TRAIN_PHASE
 from hierfl.runs.participation import drop_unused_names
@@ -385,7 +385,7 @@ class AppRoundTracker(View):
             self.missed_rounds.update(absent)
             metrics = self._build_round_metrics(absent)
             self.last_metrics = metrics
-            line = add_app_aliases(metrics.to_json())
+            line = metrics.to_json()
             last_line = self._file.last_line
             lacks_figures = not self._server_metrics.keys() <= get_line_columns(last_line).keys()
             if metrics.round == last_line.get("round") and lacks_figures:

@@ -22,7 +22,6 @@ from hierfl.apps.app import (
     FlowerApp,
     derive_flower_run_id,
     fingerprint_app,
-    fingerprint_app_code,
     load_app_component,
     read_topology_app,
 )
@@ -85,7 +84,6 @@ from hierfl.rounds.attendance import (
     await_first_children,
     is_launched,
 )
-from hierfl.runs.metric_keys import add_app_aliases
 from hierfl.runs.node_recorder import NodeRecorder
 from hierfl.runs.participation import (
     count_connected_devices,
@@ -164,7 +162,6 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         AwaitedReplyReporter(grid, lambda report: state.update(EdgeProgress(CLOUD, report))),
     ):
         address = grid.start_listening(
-            model=fingerprint_app_code(flower_app.folder),
             run=journal.run,
             common=fingerprint_app(config, flower_app).to_text(),
         )
@@ -209,7 +206,7 @@ def _write_results(
     model_line = interceptor.final_model.save(out / RunFiles.APP_WEIGHTS)
     if interceptor.final_model.exists:
         summary = replace(summary, model_file=RunFiles.APP_WEIGHTS)
-    write_summary(out, add_app_aliases(summary.to_json()))
+    write_summary(out, summary.to_json())
     state.handle(RunFinished(summary))
     return model_line
 

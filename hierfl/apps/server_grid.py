@@ -67,9 +67,6 @@ class ServerAppGrid(GridWrapper):
         self._left_out: set[str] = set()  # what has been warned of
         self.allow_averaging(False)
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._link, name)  # ServerApps of earlier releases got the link itself
-
     @property
     def is_relaying(self) -> bool:
         """Whether the ServerApp's nodes are the devices."""

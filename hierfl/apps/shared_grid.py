@@ -57,7 +57,7 @@ from hierfl.link.flower_compat import set_message_id
 from hierfl.link.traffic import TrafficDirection
 from hierfl.membership.states import MemberStanding
 
-log = logging.getLogger("hierfl.deploy.flower_app.shared_grid")  # users filter logs by this name
+log = logging.getLogger(__name__)
 
 _ANSWERED_KEY = "hierfl.answered"
 """In the journal, the record that names the children that have answered, if the replies do not."""

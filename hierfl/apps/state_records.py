@@ -20,8 +20,7 @@ from hierfl.telemetry.progress import ReasonField
 STAMP_FIELD = "stamp"
 """The field with the `MessageStamp`, in the record `PLACEMENT_KEY` of a parent's messages.
 
-A message can be queued before its child's release is known. Earlier releases hide that record from
-the app too, and some of Flower's mods refuse a message with a further record.
+It shares that record, since some of Flower's mods refuse a message with a further record.
 """
 
 STATE_REPORT_KEY = "hierfl.states"
@@ -51,8 +50,7 @@ class MessageStamp:
     """Tells a node which of its earlier messages still count.
 
     Attributes:
-        position: this message's position in the run; empty if a parent has release 0.9.0 or an
-            earlier one.
+        position: this message's position in the run; empty if the run has no journal.
         replayed: for each earlier process of the cloud, its last batch that counts.
         first_open: the cloud's first batch that still lacks replies.
         has_states: whether any node has reported a state; then nodes report an empty state, too.

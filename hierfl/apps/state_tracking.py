@@ -21,7 +21,6 @@ from hierfl.apps.state_records import (
     add_stamp,
     merge_state_reports,
 )
-from hierfl.link.frames import REVISION_KEEPS_APP_STATE
 from hierfl.link.roster import ChildRoster
 
 
@@ -51,11 +50,6 @@ class StampedBatch:
         for message in stamped:
             node_id = message.metadata.dst_node_id
             if node_id not in roster.names or not message.has_content():
-                continue
-            if roster.of(node_id).revision < REVISION_KEEPS_APP_STATE:
-                if self.stamp.has_states:
-                    reason = "it has hierfl 0.9.0 or earlier; upgrade it"
-                    self.reports.append(StateReport(unsaved={roster.names[node_id]: reason}))
                 continue
             key = id(message.content), counts[node_id]
             if key not in contents:

@@ -42,8 +42,6 @@ _MODULES = {
 
 _FLOWER_NAMES = ("__version__", "app", "clientapp", "common", "serverapp")
 
-_find_former_name = globals().get("__getattr__")  # put here by `hierfl.compat.importer`
-
 
 def __getattr__(name: str) -> Any:
     if name in _MODULES:
@@ -52,6 +50,4 @@ def __getattr__(name: str) -> Any:
         return import_module(f"{__name__}.{name}")
     if name in _FLOWER_NAMES:
         return getattr(flwr, name)
-    if _find_former_name is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return _find_former_name(name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -113,7 +113,7 @@ class MeanTally(TensorTally):
         super().__init__(layout)
         self._get_codec = cache(lambda index: TensorSignsCodec(layout.shapes[index]))
         self._residuals: dict[int, Vector] = {}
-        self._masks_zeros = False  # nodes send masks only if all of them can read one
+        self._masks_zeros = False  # a mask costs bytes, and pays only if ballots have zeros
 
     def _check_payload(self, index: int, payload: bytes) -> None:
         self._get_codec(index).split(payload)

@@ -55,7 +55,7 @@ def vote(optimizer: OptimizerT) -> OptimizerT:
     Raises:
         TypeError: if `optimizer` is neither an optimizer nor a wrapper of an optimizer.
         HierflError: from `step`, if the nodes' tensors differ, the app has differential privacy or
-            SecAgg+, nodes share the process, or the parent is of a release up to 0.8.0.
+            SecAgg+, or nodes share the process.
     """
     # A wrapper may have no hooks, or let its inner optimizer step without its own `step`, as SAM
     # does. The list grows during the loop.
@@ -100,8 +100,7 @@ def _replace_gradients(
     def encode(own: list[Tensor], place: VotePlace, step: int) -> Iterator[bytes]:
         for part in _split_at_repeats(own):
             yield from run_together(
-                _encode_gradient(parameter, memories[id(parameter)], place.masks_zeros)
-                for parameter in part
+                _encode_gradient(parameter, memories[id(parameter)]) for parameter in part
             )
 
     is_finite = voter.have_finite_gradients(parameters)
@@ -128,9 +127,7 @@ def _split_at_repeats(parameters: list[Tensor]) -> list[list[Tensor]]:
     return [[*run.values()] for run in runs]
 
 
-async def _encode_gradient(
-    parameter: Tensor, memory: voter.TensorMemory, masks_zeros: bool
-) -> bytes:
+async def _encode_gradient(parameter: Tensor, memory: voter.TensorMemory) -> bytes:
     assert parameter.grad is not None
     gradient = view_as_real(parameter.grad)
     memory.is_sparse |= gradient.is_sparse
@@ -140,7 +137,7 @@ async def _encode_gradient(
         memory.residual = memory.residual.to(gradient.device)
     memory.residual.add_(gradient)
     codec = get_codec(gradient.shape)
-    return await tensor_bits.encode_residual(codec, memory.residual, masks_zeros=masks_zeros)
+    return await tensor_bits.encode_residual(codec, memory.residual)
 
 
 async def _decode_gradient(parameter: Tensor, payload: bytes, is_sparse: bool) -> None:

@@ -109,7 +109,7 @@ def add_signs(target: Tensor, bits: Tensor, factor: float) -> None:
         target.copy_(flat.view(target.shape))
 
 
-def summarize_values(codec: TensorSignsCodec, values: Tensor, *, masks_zeros: bool) -> list[Tensor]:
+def summarize_values(codec: TensorSignsCodec, values: Tensor) -> list[Tensor]:
     """Return what `make_payload` needs of a contiguous float32 tensor, on that tensor's device."""
     if codec.is_matrix:
         blocks = _split_rows(codec, values.view(codec.rows, codec.columns))
@@ -118,7 +118,7 @@ def summarize_values(codec: TensorSignsCodec, values: Tensor, *, masks_zeros: bo
     magnitudes = values.abs()
     summary = [magnitudes.sum(), pack_signs(values)]
     # Asking a GPU whether there are zeros would wait for it.
-    if masks_zeros and not (values.is_cpu and values.numpy().all()):
+    if not (values.is_cpu and values.numpy().all()):
         summary.append(pack_signs(magnitudes.neg_()))
     return summary
 
@@ -135,11 +135,9 @@ def make_payload(codec: TensorSignsCodec, summary: Sequence[Tensor]) -> bytes:
     return codec.encode_scales(sums) + bits.tobytes() + mask
 
 
-async def encode_residual(
-    codec: TensorSignsCodec, residual: Tensor, *, masks_zeros: bool = False
-) -> bytes:
-    """Do `codec.encode_residual` for a contiguous float32 tensor without negative zeros."""
-    summary = summarize_values(codec, residual, masks_zeros=masks_zeros)
+async def encode_residual(codec: TensorSignsCodec, residual: Tensor) -> bytes:
+    """Do `codec.encode_residual` with masks, for contiguous float32 without negative zeros."""
+    summary = summarize_values(codec, residual)
     payload = make_payload(codec, await request_copies(summary, HOST))
     del summary  # the payload has its bits
     scales = codec.decode_scales(payload)

@@ -22,7 +22,7 @@ import torch
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 from torch import Tensor
 
-from hierfl.errors import PayloadError, RunFailed
+from hierfl.errors import PayloadError
 from hierfl.flower.compression.flat.mod import ClientAppHandler
 from hierfl.flower.link.vote_channel import VoteChannel, find_vote_channel
 from hierfl.flower.link.vote_warnings import VoteFinding
@@ -122,7 +122,7 @@ class _VotingTensor:
         codec = get_codec(change.shape)
         results = [
             *change.aminmax(),
-            *tensor_bits.summarize_values(codec, change, masks_zeros=True),
+            *tensor_bits.summarize_values(codec, change),
         ]
         del change  # or a GPU would hold the changes of all tensors at once
         lowest, highest, *summary = await request_copies(results, HOST)
@@ -201,9 +201,6 @@ class WeightVoter(StepWatcher):
         self._groups: dict[tuple[WatchedParameter, ...], int] = {}
         self._group_by_step: list[int] = []
         channel.votes_on_weights = True
-        if not channel.parent_weighs_votes:
-            problem = "the parent holds no votes on the weights"
-            channel.fail(RunFailed(problem, "Upgrade hierfl there: 0.9.0 has only --vote."))
         if not self._due_steps:
             self._leave_vote()
 

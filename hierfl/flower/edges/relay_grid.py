@@ -11,7 +11,7 @@ from typing import Any
 
 from flwr.app import Message
 
-from hierfl.errors import PayloadError, RunFailed
+from hierfl.errors import PayloadError
 from hierfl.flower.compression.payloads import is_flat
 from hierfl.flower.edges import bundle
 from hierfl.flower.edges.averaging import ReplyAverager, describe_edge_work
@@ -21,7 +21,6 @@ from hierfl.flower.link.app_messages import is_train_message
 from hierfl.link.base_grid import BaseGrid
 from hierfl.link.exchange import MessageExchange, PushedMessages, resolve_message_ids
 from hierfl.link.flower_compat import make_error_reply, set_message_id
-from hierfl.link.frames import REVISION_RELAYS_MESSAGES
 from hierfl.link.roster import ChildRecord
 
 log = logging.getLogger(__name__)
@@ -159,9 +158,6 @@ class RelayGrid(GridWrapper):
                     [message],
                 )
             return
-        edge = self._link.roster.of(child)
-        if edge.revision < REVISION_RELAYS_MESSAGES:
-            raise RunFailed(f"{edge.name} cannot relay messages", "Upgrade hierfl there.")
         options: dict[str, str | float] = {} if timeout is None else {"timeout": timeout}
         if is_train_message(messages[0]):
             if self.weight_key is not None and not all(

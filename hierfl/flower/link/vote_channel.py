@@ -24,7 +24,7 @@ from hierfl.link.loop import SIGNAL_POLL_S
 from hierfl.process.log_throttle import warn_once
 from hierfl.process.timed_queue import TimedQueue
 
-log = logging.getLogger("hierfl.link.vote_channel")  # users filter logs by this name
+log = logging.getLogger(__name__)
 
 MAX_VOTERS = 1 << 20
 """More nodes than any parent has."""
@@ -48,14 +48,12 @@ class VotePlace(NamedTuple):
         position: the node's position among those that have joined, from 0.
         voters: the number of nodes that have joined.
         nodes: the number of nodes that have got the round's message.
-        masks_zeros: whether payloads may have masks, which release 0.9.0 cannot read.
     """
 
     round: int
     position: int
     voters: int
     nodes: int
-    masks_zeros: bool = False
 
 
 def describe_bypassed_privacy(privacy: str) -> str:
@@ -75,7 +73,6 @@ class VoteChannel:
         is_training: whether the message is one in which optimizers vote.
         privacy: the mechanism that protects the message's reply; "" if there is none.
         strategy: what the parent has said of the strategies above.
-        parent_weighs_votes: whether the parent knows weights and departures.
         votes_on_weights: whether `--votes-per-round` uses this channel.
         blocked_s: the seconds for which the app has waited for answers.
     """
@@ -85,7 +82,6 @@ class VoteChannel:
         self.is_training = False
         self.privacy = ""
         self.strategy = pb.StrategyTraits()
-        self.parent_weighs_votes = False
         self.votes_on_weights = False
         self.blocked_s = 0.0
         self._send = send
@@ -123,9 +119,7 @@ class VoteChannel:
             own = answer.optimizer
             if not own.position < own.voters <= answer.devices <= MAX_VOTERS:
                 self.fail(LinkError("the parent sent an impossible place in its vote"))
-            self._place = VotePlace(
-                answer.round, own.position, own.voters, answer.devices, own.masks_zeros
-            )
+            self._place = VotePlace(answer.round, own.position, own.voters, answer.devices)
         return None if self._is_left_behind else self._place
 
     def exchange_ballot(self, ballot: pb.Ballot) -> pb.StepRequest | None:
@@ -155,9 +149,8 @@ class VoteChannel:
         self._is_left_behind = True
         for name in departure.findings:
             warn_once(log.warning, VoteFinding[name])
-        if self.parent_weighs_votes:
-            ballot = pb.Ballot(optimizer=pb.OptimizerBallot(departure=departure))
-            self._send(frames.encode_step_frame(ballot))
+        ballot = pb.Ballot(optimizer=pb.OptimizerBallot(departure=departure))
+        self._send(frames.encode_step_frame(ballot))
 
     def _wait_for_answer(self) -> pb.Frame | None:
         while True:

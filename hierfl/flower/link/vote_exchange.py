@@ -40,7 +40,7 @@ from hierfl.membership.states import MemberStanding
 from hierfl.process.log_throttle import warn_once
 from hierfl.units import format_latency, join_names
 
-log = logging.getLogger("hierfl.link.vote_exchange")  # users filter logs by this name
+log = logging.getLogger(__name__)
 
 REVIEW_INTERVAL_S = 0.2
 """Seconds between two looks at the nodes for which a ballot waits."""
@@ -359,7 +359,6 @@ class VoteExchange:
         if len(seats) > 1 and self.per_model_strategy:
             problem = describe_bypassed_strategy(sanitize_peer_message(self.per_model_strategy))
             self._warn(f"{problem}. Run the app without votes")
-        masks_zeros = all(seat.child.revision >= frames.REVISION_WEIGHS_VOTES for seat in seats)
         for position, seat in enumerate(seats):
             if seat.notice:
                 self._warn(seat.notice)
@@ -367,7 +366,6 @@ class VoteExchange:
             answer = pb.StepRequest(round=vote.round, step=1, devices=vote.size)
             answer.optimizer.voters = len(seats)
             answer.optimizer.position = position
-            answer.optimizer.masks_zeros = masks_zeros
             self._answer(seat, answer)
 
     def _note_lone_vote(self, seat: _Seat, round_: int) -> None:

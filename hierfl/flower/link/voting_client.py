@@ -27,7 +27,7 @@ from hierfl.link.message_session import MessageSession
 from hierfl.link.responder import RequestResponder
 from hierfl.units import join_names
 
-log = logging.getLogger("hierfl.link.client")  # users filter a client's log by this name
+log = logging.getLogger(__name__)
 
 
 class LinkClient(PlainLinkClient):
@@ -48,9 +48,6 @@ class LinkClient(PlainLinkClient):
             lambda ballot: loop.call_soon_threadsafe(stream.send_in_session, ballot),
             partial(self._check_votes, inbox),
         )
-        channel.parent_weighs_votes = (
-            self._parent_holds_votes and self._parent_revision >= frames.REVISION_WEIGHS_VOTES
-        )
         return _VotingSession(self.name, channel, self._may_vote)
 
     def _check_votes(self, inbox: CallInbox) -> None:
@@ -65,7 +62,7 @@ class LinkClient(PlainLinkClient):
         if not self._parent_holds_votes:
             raise RunFailed(
                 f"the parent at {self._connector.address} holds no votes",
-                "Upgrade hierfl there: releases up to 0.8.0 have none.",
+                "Let a `hierfl.LinkGrid` or an edge of hierfl be its parent.",
             )
 
 

@@ -19,7 +19,6 @@ from hierfl.apps.device_state import MAX_BATCHES_KEPT, DeviceStateKeeper
 from hierfl.apps.shared_grid import FlowerAppGrid
 from hierfl.apps.state_records import (
     STATE_REPORT_KEY,
-    MessageStamp,
     StateReport,
     read_stamp,
 )
@@ -214,21 +213,17 @@ def test_pushed_batches_are_undone_together_and_may_be_pulled_in_any_order(feder
     assert len(federation.files) == MAX_BATCHES_KEPT
 
 
-def test_two_messages_of_a_batch_both_count_and_an_older_child_gets_no_stamp(federation):
+def test_two_messages_of_a_batch_both_count(federation):
     federation.run(add(0))
-    roster = FlowerAppGrid("127.0.0.1:0", ["a", "old"]).roster
-    roster["old"].revision = 9
+    roster = FlowerAppGrid("127.0.0.1:0", ["a"]).roster
     content = RecordDict()
     batch = federation.ledger.open_batch()
-    *own, old = batch.stamp_messages(
-        [Message(content, node_id, "train") for node_id in (1, 1, 2)], roster
-    )
-    assert not content and not old.content
+    own = batch.stamp_messages([Message(content, node_id, "train") for node_id in (1, 1)], roster)
+    assert not content
     for message in own:
         federation.ask(read_stamp(message.content), add(1))
     federation.ledger.close_batch(batch)
     assert federation.seen == [0, 1, 1]
-    assert "not saved below old" in federation.lines[0]
 
 
 def test_all_values_come_back_in_their_order_and_are_written_once(federation):
@@ -288,13 +283,6 @@ def test_a_run_of_an_earlier_release_has_lost_a_state_only_if_the_app_has_one(fe
     federation.restart_cloud()
     federation.run(add(2))
     assert federation.lost == 1 and "0.9.0" in federation.lines[0]
-
-
-def test_below_an_older_parent_the_state_stays_in_memory(federation, caplog):
-    for value in (1, 2):
-        assert federation.ask(MessageStamp(), add(value)) == StateReport()
-    assert (federation.seen, federation.files) == ([1, 2], [])
-    assert caplog.text.count("does not save its context.state") == 1
 
 
 def test_a_device_trains_on_while_its_disk_is_read_only(federation, monkeypatch):

@@ -9,7 +9,7 @@ import pytest
 from hierfl.apps.accelerate import build_app_topology
 from hierfl.apps.app import (
     describe_app_topology,
-    fingerprint_app_code,
+    iter_app_modules,
     read_flower_app,
     read_topology_app,
 )
@@ -98,19 +98,15 @@ def test_without_edges_the_nodes_are_devices_of_the_cloud() -> None:
     assert list_container_roles(made) == {"cloud": "cloud", "node-0": "device", "node-1": "device"}
 
 
-def test_the_code_makes_the_fingerprint(tmp_path: Path) -> None:
-    for name, text in (("pyproject.toml", ""), ("app.py", "a = 1"), ("notes.txt", "x")):
-        (tmp_path / name).write_text(text)
-    before = fingerprint_app_code(tmp_path)
-    (tmp_path / "notes.txt").write_text("y")
+def test_an_apps_modules_leave_out_environments_and_caches(tmp_path: Path) -> None:
+    for name in ("pyproject.toml", "app.py", "notes.txt"):
+        (tmp_path / name).touch()
     (tmp_path / "venv").mkdir()
     (tmp_path / "venv" / "pyvenv.cfg").touch()
     (tmp_path / "venv" / "other.py").touch()
     (tmp_path / "__pycache__").mkdir()
     (tmp_path / "__pycache__" / "other.py").touch()
-    assert fingerprint_app_code(tmp_path) == before
-    (tmp_path / "app.py").write_text("a = 2")
-    assert fingerprint_app_code(tmp_path) != before
+    assert [*iter_app_modules(tmp_path)] == [tmp_path / "app.py"]
 
 
 @pytest.mark.parametrize(

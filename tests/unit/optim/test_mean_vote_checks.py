@@ -12,7 +12,6 @@ from torch import nn
 from torch.optim import SGD, Adam
 
 from hierfl.flower.link.vote_warnings import VoteFinding
-from hierfl.link import frames
 from hierfl.optim.mean_vote import vote_with_all_optimizers
 from hierfl.optim.mean_vote_checks import MeanVoteChecker
 from tests.support.nodes.voting_nodes import fill_weights, make_net, open_model_cluster, run_steps
@@ -76,15 +75,12 @@ def test_a_residual_that_keeps_growing_is_named(rate, diverges):
         assert cluster.take_warnings() == VoteFinding.GROWING_RESIDUAL * diverges
 
 
-@pytest.mark.parametrize("has_older_node", [False, True])
-def test_entries_without_a_gradient_stay_still_if_all_nodes_read_masks(has_older_node):
+def test_entries_without_a_gradient_stay_still():
     def train(name, net):
         net[0].bias.register_hook(lambda grad: grad * (torch.arange(7) < 3 + (name == "b")))
         run_steps(net, Adam(net.parameters()), name, range(8))
         return net.state_dict()
 
     with open_voters(train) as cluster:
-        if has_older_node:
-            cluster.grid.roster["b"].revision = frames.REVISION_WEIGHS_VOTES - 1
         moved = cluster.train_model()["a"]["0.bias"] != make_net()[0].bias
-    assert moved.tolist() == [True] * 4 + [has_older_node] * 3
+    assert moved.tolist() == [True] * 4 + [False] * 3

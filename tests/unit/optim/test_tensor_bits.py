@@ -16,8 +16,8 @@ from hierfl.optim import tensor_bits
 from tests.support.nodes.voting_nodes import send_one_bit
 
 
-def encode_residual(codec, residual, **options):
-    return run_together([tensor_bits.encode_residual(codec, residual, **options)])[0]
+def encode_residual(codec, residual):
+    return run_together([tensor_bits.encode_residual(codec, residual)])[0]
 
 
 def decode_into(codec, payload, target):
@@ -75,7 +75,7 @@ def test_a_vectors_zeros_stay_zero_at_both_ends(repeats):
     values = torch.tensor([3.0, 0, -1, 0]).repeat(repeats)
     codec = TensorSignsCodec(values.shape)
     at_parent = values.clone()
-    payload = encode_residual(codec, values, masks_zeros=True)
+    payload = encode_residual(codec, values)
     assert payload == codec.encode_residual(at_parent.numpy()[:, None], masks_zeros=True)
     assert repeats > 1 or payload == np.float32(2).tobytes() + bytes([0b100, 0b101])
     assert values.tolist() == at_parent.tolist() == [1, 0, 1, 0] * repeats
