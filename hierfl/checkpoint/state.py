@@ -20,7 +20,7 @@ from hierfl.version import __version__
 
 _FORMAT_VERSION = 4
 _MAGIC = b"hierfl checkpoint %d\n" % _FORMAT_VERSION
-_MAGIC_PATTERN = re.compile(rb"hierfl checkpoint ([0-9]+)\n?")
+_MAGIC_PATTERN = re.compile(rb"hierfl checkpoint ([1-9][0-9]*)\n?")
 _CHECKSUM_BYTES = 4
 _READ_BLOCK_BYTES = 1 << 20
 _STATE_PREFIX = "state."

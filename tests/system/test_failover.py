@@ -94,7 +94,7 @@ data: {{dataset: digits, partition: {{kind: disjoint}}}}
 algorithm: {{name: ef-lion, rounds: {ROUNDS}, edge_steps: 5}}
 quorum: {{heartbeat: 4}}
 failover: {{after: 3}}
-reach: {{e-1: [west, east]}}
+allowed_edges: {{e-1: [west, east]}}
 notify: cat >> notified
 hosts: {{pis: [e-0, e-1, n-0, n-1, w-0, w-1]}}
 cloud: {{address: PORT}}

@@ -70,7 +70,7 @@ def test_a_pattern_without_a_device_is_only_named_if_devices_may_join():
 
 def test_nodes_get_the_sizes_and_notice_other_ones():
     config = load(SIZES)
-    for text in (config.to_yaml(), config.to_node_yaml(), config.to_first_yaml()):
+    for text in (config.to_yaml(), config.to_node_yaml()):
         assert list_sizes(read_config(text)) == RESOLVED
     digest = compute_config_digest(config)
     assert digest == compute_config_digest(load("{west-*: 21, east-0: 7, '*': 48}"))

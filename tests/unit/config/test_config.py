@@ -29,8 +29,8 @@ from hierfl.config import (
     load_config,
     read_config,
 )
-from hierfl.config.formats import RUN_FORMAT_VERSION
 from hierfl.errors import ConfigError
+from hierfl.migrate.run_config import FORMAT_VERSION
 from tests.unit.config.conftest import EDGES, Write
 
 ROOT = Path(__file__).parents[3]
@@ -38,7 +38,7 @@ ROOT = Path(__file__).parents[3]
 
 def test_the_defaults() -> None:
     stored = yaml.safe_load(load_config(None).to_yaml())
-    assert (stored.pop("format"), stored.pop("release")) == (RUN_FORMAT_VERSION, hierfl.__version__)
+    assert (stored.pop("format"), stored.pop("release")) == (FORMAT_VERSION, hierfl.__version__)
     assert stored == yaml.safe_load("""
         name: demo
         folder: null
@@ -58,19 +58,18 @@ def test_the_defaults() -> None:
           standardize: null
           constant: null
           token_targets: null
-          short_test_batch: null
           class_order: null
           transforms: []
           augment: []
-          most_examples: null
+          max_examples: null
           homes: null
-          damaged: 0.1
+          max_damaged_share: 0.1
           encoder: null
           window: null
           split: null
           stride: null
           horizon: null
-        loss: {balance: false, error: null, normalize: null}
+        loss: {balance: false, error: null}
         evaluate: {at: null, every: 1, metric: loss, mode: null, stop_at: null, patience: null,
                    keep_best: false, prefer_best: false, false_alarms: null, recent_rows: null}
         adapt: null
@@ -89,14 +88,11 @@ def test_the_defaults() -> None:
           participation: 1.0
           selection: null
           tie: random
-          zeros: cancel
           largest_only: false
           clip: null
           weight_decay: 0.0
-          decay_rule: null
-          region_rule: null
           warmup: 0
-          rates: {}
+          lr_factors: {}
           options: {}
         weights: examples
         downlink: {codec: null, bits: null, fraction: null}
@@ -107,16 +103,15 @@ def test_the_defaults() -> None:
                  max_missed: 5, heartbeat: 10.0, wait_for_slow_edges: false, idle_heartbeat: null,
                  wait_for_slow_devices: null, late: null}
         security: {certs: null, revoked: null, insecure: false}
-        faults: {sign_flip: [], random_vote: [], shout: [], label_flip: [], colluding: [],
-                 attack: null}
-        cloud: {address: "127.0.0.1:0", least: null}
+        faults: {sign_flip: [], random_vote: [], scaled_sign_flip: [], label_flip: [],
+                 colluding: [], attack: null}
+        cloud: {address: "127.0.0.1:0", min_edges: null, least: null, strategy: null}
         edges:
           - {name: east, address: "127.0.0.1:0", devices: [east-0, east-1, east-2], capacity: null}
           - {name: west, address: "127.0.0.1:0", devices: [west-0, west-1, west-2], capacity: null}
         notify: null
         repeat: null
         personal: []
-        personal_buffers: null
         report_loss: true
         allow_differences: false
         proxy: null
@@ -125,7 +120,7 @@ def test_the_defaults() -> None:
         hosts: {}
         machines: {}
         speeds: {}
-        reach: {}
+        allowed_edges: {}
         mobility: null
         links:
           device: {up: null, down: null, delay: null, loss: null}
@@ -271,7 +266,10 @@ def test_a_written_config_reads_back_equal(config: Config) -> None:
         ("edges.east.devices=2", lambda c: c.edges[0].devices == ("east-0", "east-1")),
         ("edges.east.devices.1=x", lambda c: c.edges[0].devices == ("east-0", "x", "east-2")),
         ("edges.east.capacity=9", lambda c: c.edges[0].capacity == 9),
-        ("reach={east-0: [west, east]}", lambda c: c.reach == {"east-0": ("west", "east")}),
+        (
+            "allowed_edges={east-0: [west, east]}",
+            lambda c: c.allowed_edges == {"east-0": ("west", "east")},
+        ),
         (
             "data.homes={a: [west-0, west-1, west-2, east-2], b: [east-1, east-0]}",
             lambda c: c.data.homes["b"] == ("east-1", "east-0"),

@@ -83,7 +83,7 @@ def test_beside_the_current_folder_nothing_changes(
     assert (config.folder, config.data.root) == (None, Path("data/{name}"))
 
 
-def test_a_path_that_exists_only_here_is_used_with_a_warning(
+def test_a_path_in_a_file_is_relative_to_it_even_if_it_exists_only_here(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     beside, here = tmp_path / "beside", tmp_path / "here"
@@ -92,9 +92,8 @@ def test_a_path_that_exists_only_here_is_used_with_a_warning(
     (beside / "t.yaml").write_text(TEXT.replace("task: task_away:Away\n", ""))
     (beside / "certs").mkdir()
     monkeypatch.chdir(here)
-    with pytest.warns(FutureWarning, match=r"data\.root: data/{name}, which is in the current"):
-        config = load_config(beside / "t.yaml")
-    assert config.data.root == here / "data" / "{name}"
+    config = load_config(beside / "t.yaml")
+    assert config.data.root == beside / "data" / "{name}"
     assert config.security.certs == beside / "certs"
     assert config.start_from == beside / "first.safetensors"
 

@@ -11,18 +11,17 @@ import yaml
 
 from hierfl.config import Config, load_config, read_config
 from hierfl.config.digest import shared_config_values
-from hierfl.config.formats import FIRST_RELEASE_KEYS, RUN_FORMAT_VERSION
-from hierfl.config.kept_settings import format_set_options
-from hierfl.config.stored_reading import (
-    describe_release_changes,
-    inherit_reader_settings,
-)
+from hierfl.config.kept_settings import format_set_options, inherit_reader_settings
+from hierfl.config.stored_config import describe_release_changes
+from hierfl.migrate.run_config import FORMAT_VERSION
 from hierfl.runs.repeated import NextRun
 from hierfl.version import __version__
 
 SETS = ["data.dataset={csv: {target: y}}", "data.root=/rows", "repeat={every: 1h}"]
 
-EARLY = FIRST_RELEASE_KEYS["Csv"] | {
+FIRST_KEYS = {"files", "target", "features", "test", "delimiter"}
+
+EARLY = FIRST_KEYS | {
     "decimal",
     "encoding",
     "missing",
@@ -32,7 +31,7 @@ EARLY = FIRST_RELEASE_KEYS["Csv"] | {
 }
 
 RELEASES = {
-    "0.1.0": (1, FIRST_RELEASE_KEYS["Csv"], ("word", None)),
+    "0.1.0": (1, FIRST_KEYS, ("word", None)),
     "0.2.0, first edition": (2, EARLY, ("missing", "negative")),
     "0.2.0": (2, EARLY | {"names", "columns"}, (None, "codes")),
 }
@@ -66,16 +65,6 @@ def test_a_stored_run_keeps_its_reader_settings_and_its_nodes(release: str) -> N
     assert reading(stored) == RELEASES[release][2]
     assert shared_config_values(stored) == shared_config_values(load_config(None, SETS))
     assert read_config(stored.to_yaml()) == stored == read_config(stored.to_node_yaml())
-
-
-@pytest.mark.some(1)
-@pytest.mark.parametrize("release", ["0.2.0, first edition", "0.2.0"])
-def test_nodes_of_the_former_release_get_no_key_that_they_refuse(release: str) -> None:
-    for config in (read_config(yaml.safe_dump(written_by(release))), load_config(None, SETS)):
-        sent = yaml.safe_load(config.to_node_yaml())
-        with_values = {key for key, value in sent["data"]["dataset"]["csv"].items() if value}
-        assert sent["format"] == 2 and with_values <= RELEASES[release][1]
-        assert read_config(config.to_node_yaml()) == config
 
 
 @pytest.mark.medium
@@ -115,7 +104,7 @@ def test_a_damaged_run_decides_nothing(text: str, tmp_path: Path) -> None:
 
 def test_a_stored_run_names_its_release(tmp_path: Path) -> None:
     text = load_config(None, SETS).to_yaml()
-    assert text.startswith(f"format: {RUN_FORMAT_VERSION}\nrelease: {__version__}\n")
+    assert text.startswith(f"format: {FORMAT_VERSION}\nrelease: {__version__}\n")
     assert describe_release_changes(store(tmp_path, text)) == ""
     said = describe_release_changes(store(tmp_path, yaml.safe_dump(written_by("0.1.0"))))
     assert "unusual CSV files" in said and said.endswith("replay it with hierfl 0.1.0.")

@@ -28,11 +28,11 @@ FULL = load_config(
     [
         "privacy={epsilon: 3, delta: 1e-5}",
         "app=null",
-        "reach={east-0: [east, west]}",
+        "allowed_edges={east-0: [east, west]}",
         "channel={kind: analog, snr_db: 3}",
         "data.partition={kind: dirichlet, alpha: 0.4}",
         "links.nodes={east-0: {up: 1mbit}}",
-        "faults.shout=[east-0]",
+        "faults.scaled_sign_flip=[east-0]",
         "algorithm.options={local_steps: 3}",
         "data.augment=[{crop: {size: 3}}]",
         "metrics.prometheus='127.0.0.1:9000'",

@@ -68,7 +68,7 @@ def test_aliases_and_nesting_within_reason_are_read(tmp_path: Path) -> None:
     file.write_text(
         "data: &data {dataset: digits}\n"
         "edges:\n  - {name: a, devices: &names [x, y]}\n  - {name: b, devices: 500}\n"
-        "reach: {x: &both [a, b], y: *both}\n"
+        "allowed_edges: {x: &both [a, b], y: *both}\n"
     )
     config = load_config(file)
     assert config.allowed_edges["x"] == config.allowed_edges["y"]

@@ -1,66 +1,71 @@
-"""A renamed key works under both names, and is stored under the former one."""
+"""A former key opens in a stored configuration, and is an error in a topology."""
 
 from __future__ import annotations
 
 import json
 from operator import attrgetter
 
-import jsonschema
 import pytest
 import yaml
 
-from hierfl import Topology
-from hierfl.config import load_config, make_config, read_config
-from hierfl.config.formats import get_dotted_value
-from hierfl.config.json_schema import build_json_schema
-from hierfl.config.renamed_keys import FORMER_KEY_NAMES, list_key_names
-from hierfl.deploy.flower.settings import build_topology, check_run_config
+from hierfl.config import load_config, read_config
 from hierfl.errors import ConfigError
+from hierfl.migrate.key_names import REMOVED_KEYS, RENAMED_KEYS
 
-VALUES = {
+EDGES = "edges: [{name: east, devices: 3}]\n"
+
+SETTINGS = ["privacy={kind: secure-sum}", "data.dataset={sound: {}}"]
+
+STORED = f"""
+format: 4
+release: 0.12.0
+algorithm:
+  {{rates: {{head.*: 2.0}}, zeros: cancel, decay_rule: summed, region_rule: separate}}
+data:
+  dataset: {{sound: {{rules: 0.3.0}}}}
+  damaged: 0.5
+  most_examples: 7
+  short_test_batch: evaluated
+faults: {{shout: [east-0]}}
+loss: {{balance: true, normalize: batch}}
+personal_buffers: shared
+privacy: {{kind: secure-sum, rate: 0.5}}
+reach: {{east-0: [east]}}
+{EDGES}
+"""
+
+PRESENT_VALUES = {
     "algorithm.lr_factors": {"head.*": 2.0},
-    "allowed_edges": {"east-0": ["east"]},
+    "allowed_edges": {"east-0": ("east",)},
+    "data.dataset.sound.padding": "zeros",
     "data.max_damaged_share": 0.5,
     "data.max_examples": 7,
-    "faults.scaled_sign_flip": ["east-0"],
+    "faults.scaled_sign_flip": ("east-0",),
     "privacy.sample_rate": 0.5,
 }
-EDGES = {"edges": [{"name": "east", "devices": 3}]}
 
 
-@pytest.mark.some(2)
-@pytest.mark.parametrize("key", FORMER_KEY_NAMES)
-def test_both_names_set_the_same_key(key):
-    former_key = list_key_names(key)[1]
-    base = ["privacy={kind: secure-sum}"]
-    value = json.dumps(VALUES[key])
-    config = load_config(None, [*base, f"{key}={value}"])
-    assert config == load_config(None, [*base, f"{former_key}={value}"])
-    assert attrgetter(former_key)(config) == attrgetter(key)(config)
-    assert get_dotted_value(yaml.safe_load(config.to_node_yaml()), former_key) == VALUES[key]
-    assert read_config(load_config(None, base).to_yaml(), [f"{key}={value}"]) == config
+def test_stored_values_arrive_under_todays_names() -> None:
+    config = read_config(STORED)
+    assert {key: attrgetter(key)(config) for key in RENAMED_KEYS.values()} == PRESENT_VALUES
+    assert read_config(config.to_yaml()) == config
+    assert read_config(STORED, ["data.max_examples=9"]).data.max_examples == 9
 
 
-@pytest.mark.parametrize(
-    ("first", "second"), [("reach", "allowed_edges"), ("allowed_edges", "reach")]
-)
-def test_either_name_overrides_the_other(first, second):
-    topology = Topology(**{first: {"east-0": ["east"]}}).replace(**{second: {}})
-    assert topology.config.allowed_edges == {}
+@pytest.mark.parametrize(("stored", "present"), [("0.3.0", "basic"), ("current", "full")])
+def test_the_rules_of_tables_are_named_after_what_they_do(stored: str, present: str) -> None:
+    tree = {"format": 4, "data": {"dataset": {"csv": {"rules": stored}}}}
+    assert read_config(yaml.safe_dump(tree) + EDGES).data.dataset.csv.rules == present
 
 
-def test_both_names_at_once_are_refused():
-    validator = jsonschema.Draft202012Validator(build_json_schema())
-    assert validator.is_valid(EDGES | {"reach": {}})
-    assert validator.is_valid(EDGES | {"allowed_edges": {}})
-    both = EDGES | {"reach": {}, "allowed_edges": {}}
-    assert not validator.is_valid(both)
-    with pytest.raises(ConfigError, match="former name of allowed_edges"):
-        make_config(both)
+@pytest.mark.parametrize(("former", "present"), RENAMED_KEYS.items())
+def test_a_former_key_in_a_topology_names_the_present_one(former: str, present: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        load_config(None, [*SETTINGS, f"{former}={json.dumps(PRESENT_VALUES[present])}"])
+    assert f"{former}: there is no such key; did you mean {present}?" in str(caught.value)
 
 
-@pytest.mark.parametrize("name", ["reach", "allowed_edges"])
-def test_flowers_run_config_takes_both_names(name):
-    run_config = {"topology": json.dumps({name: {"east-0": ["east"]}})}
-    check_run_config(run_config)
-    assert build_topology(run_config, EDGES).allowed_edges == {"east-0": ("east",)}
+@pytest.mark.parametrize("key", REMOVED_KEYS)
+def test_a_removed_key_in_a_topology_is_unknown(key: str) -> None:
+    with pytest.raises(ConfigError, match=f"{key}: there is no such key"):
+        load_config(None, [f"{key}=null"])

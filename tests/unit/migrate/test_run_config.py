@@ -1,126 +1,101 @@
-"""Configurations of other releases: what they do not say, they mean as that release did."""
+"""A stored configuration keeps what its results depend on, and gets today's rules for the rest."""
 
 from __future__ import annotations
 
+import json
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
-from hierfl.checkpoint.state import read_checkpoint
-from hierfl.config import formats, load_config, read_config
-from hierfl.config.digest import compute_config_digest, shared_config_values
-from hierfl.errors import ConfigError
-from hierfl.version import __version__
-from tests.unit.config.conftest import EDGES, Write
+from hierfl.config import load_config, make_config, read_config
+from hierfl.errors import ConfigError, IncompatibleReleaseError
+from hierfl.migrate.run_config import FORMAT_VERSION, migrate_config
+from hierfl.runs.stored_model import parse_model_json
 
 RELEASED = Path(__file__).parents[2] / "released"
 
+EDGES: dict[str, Any] = {"edges": [{"name": "east", "devices": 2}]}
 
-def stored_config(run: Path) -> Any:
-    with next(run.glob("checkpoints/*/cloud.*.state")).open("rb") as file:
-        return read_checkpoint(file).config
+
+def test_each_stored_configuration_opens_and_stays_as_it_is() -> None:
+    files = sorted(RELEASED.rglob("config.yaml"))
+    assert len(files) > 10
+    for file in files:
+        stored = yaml.safe_load(file.read_bytes())
+        before = deepcopy(stored)
+        migrated = migrate_config(stored)
+        assert stored == before
+        assert migrated["format"] == FORMAT_VERSION
+        assert migrated["release"] == stored.get("release", "0.1.0")
+        assert migrate_config(migrated) == migrated
+        config = make_config(stored)
+        assert read_config(config.to_yaml()) == config
+
+
+def test_each_stored_model_description_opens() -> None:
+    files = [file for file in RELEASED.rglob("*.json") if b'"learnt_from"' in file.read_bytes()]
+    assert {json.loads(file.read_bytes())["format"] for file in files} >= {2, 3, 4, 5, 7}
+    for file in files:
+        config, _ = parse_model_json(file)
+        assert config.model == json.loads(file.read_bytes())["model"]
 
 
 @pytest.mark.parametrize(
-    "run",
-    sorted({file.parents[2] for file in RELEASED.glob("*/*/stored/checkpoints/*/cloud.*.state")}),
-    ids=str,
+    ("stored_format", "data", "split", "constant"),
+    [
+        (2, {}, "shuffled", "exact"),
+        (3, {"split": None}, "stable", None),
+        (4, {"split": None}, None, None),
+        # 0.4.0 to 0.12.0 deployed their topologies in format 2.
+        (2, {"split": None, "constant": None, "split_by_groups": None}, None, None),
+    ],
 )
-def test_nodes_of_a_release_agree_with_nodes_of_this_one(run: Path) -> None:
-    assert shared_config_values(load_config(run / "config.yaml")) == stored_config(run)
+def test_a_run_keeps_its_split_and_its_scaling(stored_format, data, split, constant) -> None:
+    config = make_config({"format": stored_format, "data": {"validation": 0.2, **data}, **EDGES})
+    assert (config.data.split, config.data.constant) == (split, constant)
 
 
-@pytest.fixture
-def later(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make `algorithm.schedule` and the section `overlap` later than the first release."""
-    first = formats.FIRST_RELEASE_KEYS
-    changed = {
-        "Algorithm": first["Algorithm"] - {"schedule"},
-        "Config": first["Config"] - {"overlap"},
-        "Overlap": frozenset[str](),
-    }
-    monkeypatch.setattr(formats, "FIRST_RELEASE_KEYS", first | changed)
+@pytest.mark.parametrize(
+    ("release", "data", "last_model", "targets"),
+    [
+        ("0.7.0", {}, None, "ignored"),
+        ("0.8.0", {}, None, None),
+        ("0.12.0", {"ignores_token_targets": None}, None, "ignored"),
+        ("0.7.0", {}, {"release": "0.8.0", "data": {}}, None),
+        ("0.7.0", {}, {"release": "0.9.0", "data": {"ignores_token_targets": None}}, "ignored"),
+        ("0.7.0", {}, {"release": "0.13.0", "data": {"token_targets": "ignored"}}, "ignored"),
+    ],
+)
+def test_a_run_keeps_its_outputs(tmp_path: Path, release, data, last_model, targets) -> None:
+    task = {"task": "next-token"}
+    stored = {"format": 4, "release": release, "data": {"dataset": "rows:load", **data}}
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(stored | task | EDGES))
+    if last_model:
+        (tmp_path / "model.json").write_text(json.dumps(last_model | task))
+    config = load_config(tmp_path / "config.yaml")
+    assert (config.data.token_targets, config.data.class_order) == (targets, "sorted")
+    assert read_config(config.to_yaml(release)).data == config.data
 
 
-@pytest.mark.usefixtures("later")
-def test_a_later_key_changes_the_digest_only_if_it_is_used(write: Write) -> None:
-    plain = load_config(write(EDGES))
-    assert {"algorithm.schedule", "overlap.rounds"}.isdisjoint(shared_config_values(plain))
-    changed = load_config(write(EDGES), ["algorithm.schedule=constant", "overlap.rounds=1"])
-    assert compute_config_digest(plain).find_differing_keys(compute_config_digest(changed)) == (
-        "algorithm.schedule",
-        "overlap.rounds",
-    )
+def test_a_topology_that_a_user_wrote_is_not_migrated() -> None:
+    topology = {"data": {"dataset": "rows:load", "validation": 0.2}, **EDGES}
+    assert migrate_config(topology) == topology
 
 
-@pytest.mark.usefixtures("later")
-def test_a_new_default_is_for_new_runs(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Suppose that the schedule was constant before there was a key."""
-
-    def constant(tree: dict[str, Any]) -> None:
-        if "algorithm" in tree:
-            tree["algorithm"].setdefault("schedule", "constant")
-
-    text = load_config(write(EDGES)).to_yaml().replace("  schedule: cosine\n", "")
-    monkeypatch.setattr(formats, "UPGRADE_STEPS", (*formats.UPGRADE_STEPS, constant))
-    monkeypatch.setattr(formats, "RUN_FORMAT_VERSION", formats.RUN_FORMAT_VERSION + 1)
-    numberless = "\n".join(text.splitlines()[2:])
-    assert "schedule" not in yaml.safe_load(read_config(text).to_first_yaml())["algorithm"]
-    for stored in (text, numberless):
-        earlier = read_config(stored)
-        assert earlier.algorithm.schedule == "constant"
-        assert "algorithm.schedule" not in shared_config_values(earlier)
-    new = load_config(write(EDGES))
-    assert shared_config_values(new)["algorithm.schedule"] == "cosine"
-    assert read_config(new.to_yaml()) == new
-
-
-def test_stored_runs_keep_their_choice_of_coordinates(write: Write) -> None:
-    new = load_config(write(EDGES))
-    assert not new.algorithm.largest_only and read_config(new.to_yaml()) == new
-    earlier = new.to_yaml().replace("  largest_only: false\n", "")
-    for stored in (earlier, "\n".join(earlier.splitlines()[2:])):
-        assert read_config(stored).algorithm.largest_only
-        assert shared_config_values(read_config(stored)).keys() == shared_config_values(new).keys()
-
-
-@pytest.mark.usefixtures("later")
-def test_nodes_may_differ_in_an_individual_key(
-    write: Write, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(formats, "PER_NODE_KEYS", {"algorithm.schedule"})
-    changed = load_config(write(EDGES), ["algorithm.schedule=constant"])
-    assert "algorithm.schedule" not in shared_config_values(changed)
-    assert "schedule" in changed.to_yaml() and "schedule" not in changed.to_first_yaml()
-
-
-def test_unknown_keys_without_a_value_are_ignored_by_name(
-    write: Write, caplog: pytest.LogCaptureFixture
-) -> None:
-    text = load_config(write(EDGES)).to_yaml().replace(__version__, "9.1")
-    text = text.replace("{kind: iid}", "{kind: iid, drift: 0.0}").replace(
-        "- name", "- far: []\n  name"
-    )
-    assert read_config(f"{text}sleep: null\n") == load_config(write(EDGES))
-    assert "keys of hierfl 9.1 are ignored" in caplog.text
-    assert all(key in caplog.text for key in ("drift", "edges.0.far", "sleep"))
+def test_an_unknown_key_names_the_release_that_wrote_it() -> None:
     with pytest.raises(ConfigError, match="sleep: there is no such key") as caught:
-        read_config(f"{text}sleep: 3\n")
+        make_config({"format": FORMAT_VERSION, "release": "9.1", "sleep": None, **EDGES})
     assert caught.value.hint == "hierfl 9.1 has written it."
-    with pytest.raises(ConfigError, match="sleep: there is no such key"):
-        load_config(write(f"sleep: null\n{EDGES}"))
 
 
-def test_a_later_format_is_refused_with_its_release(write: Write) -> None:
-    with pytest.raises(
-        ConfigError, match=rf"yaml: has format {formats.RUN_FORMAT_VERSION + 1} of"
-    ) as caught:
-        load_config(
-            write(f"format: {formats.RUN_FORMAT_VERSION + 1}\nrelease: 9.1\nnew: 3\n{EDGES}")
-        )
+def test_a_later_format_is_refused_with_its_release() -> None:
+    later = FORMAT_VERSION + 1
+    with pytest.raises(IncompatibleReleaseError, match=f"run.yaml: has format {later}") as caught:
+        make_config({"format": later, "release": "9.1", "new": 3, **EDGES}, "run.yaml")
     assert caught.value.hint == "Install hierfl 9.1."
-    for wrong in ("0", "x", "[1]", "true"):
+    for wrong in (0, "x", [1], True):
         with pytest.raises(ConfigError, match="the number of a format"):
-            load_config(write(f"format: {wrong}\n{EDGES}"))
+            make_config({"format": wrong, **EDGES})

@@ -68,7 +68,7 @@ def test_every_flipped_bit_and_every_cut_is_found() -> None:
         for bit in range(8):
             damaged = bytearray(data)
             damaged[at] ^= 1 << bit
-            other = at == 18 and damaged[18:19].isdigit()  # the number of a format
+            other = at == 18 and damaged[18:19] in b"12356789"  # the number of a format
             with pytest.raises(
                 IncompatibleReleaseError if other else CheckpointError, match=r"written|damaged"
             ):

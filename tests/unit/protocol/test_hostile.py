@@ -192,7 +192,8 @@ def test_mutated_checkpoints_are_parsed_or_refused(mutator: Mutator, tmp_path: P
     """Damaged bytes are refused; bytes with a valid checksum are parsed or refused."""
     data = b"".join(serialize_checkpoint(STATE))
     for _ in range(cases(6_000)):
-        if (damaged := mutator.bytes([data])) != data:
+        # The checksum does not cover the number of the format, and format 3 is read too.
+        if (damaged := mutator.bytes([data])) not in (data, data.replace(b"4\n", b"3\n", 1)):
             with pytest.raises(
                 IncompatibleReleaseError if _has_other_format(damaged) else CheckpointError
             ):
@@ -219,12 +220,12 @@ def test_mutated_checkpoints_are_parsed_or_refused(mutator: Mutator, tmp_path: P
 
 def _has_other_format(data: bytes) -> bool:
     """Such a file stops its node: it must not be taken for damaged, and be replaced."""
-    number = re.fullmatch(rb"hierfl checkpoint (\d+)\n?", data[:20])
-    return number is not None and int(number[1]) != 3
+    number = re.fullmatch(rb"hierfl checkpoint ([1-9]\d*)\n?", data[:20])
+    return number is not None and int(number[1]) not in (3, 4)
 
 
 def _body(data: bytes) -> bytes:
-    return data[len(b"hierfl checkpoint 3\n") + 4 :]
+    return data[len(b"hierfl checkpoint 4\n") + 4 :]
 
 
 # -- a device under a hostile edge ---------------------------------------------------------------

@@ -181,6 +181,22 @@ def test_files_below_a_region_that_are_gone_are_a_loss(tmp_path: Path) -> None:
         go_on(tmp_path, config=config, nodes=[*config.tree.roles])
 
 
+def test_a_run_of_an_earlier_release_says_once_that_it_goes_on_under_todays_rules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def resume() -> list[str]:
+        with claim_run_folder(CONFIG, tmp_path, resume=True, nodes=NODES) as (_, messages):
+            return messages
+
+    with monkeypatch.context() as patch:
+        patch.setattr("hierfl.checkpoint.state.__version__", "0.12.0")
+        half(tmp_path)
+    [message] = resume()
+    assert message.startswith("hierfl 0.12.0 has saved this run up to round 3; it goes on under")
+    half(tmp_path, done=4)
+    assert resume() == []
+
+
 def test_a_run_of_another_release_is_refused_by_its_name(tmp_path: Path) -> None:
     half(tmp_path)
     former, later = b"hierfl checkpoint 1\n" + bytes(40), b"hierfl checkpoint 41\n" + bytes(40)
@@ -190,14 +206,14 @@ def test_a_run_of_another_release_is_refused_by_its_name(tmp_path: Path) -> None
         go_on(tmp_path, accept_loss=True)
     made = io.BytesIO()
     made.writelines(serialize_checkpoint(Checkpoint("run", 4, {}, {})))
-    state.write_bytes(made.getvalue().replace(b"checkpoint 3", b"checkpoint 4"))
+    state.write_bytes(made.getvalue().replace(b"checkpoint 4", b"checkpoint 5"))
     with pytest.raises(ConfigError, match=rf"was written by hierfl {__version__}, and") as caught:
         go_on(tmp_path)
     assert caught.value.hint == f"Install hierfl {__version__} to resume the run."
     shutil.rmtree(tmp_path / "checkpoints")
     (tmp_path / "checkpoints").mkdir()
     (tmp_path / "checkpoints" / "cloud.4.state").write_bytes(former)
-    with pytest.raises(ConfigError, match="written by an earlier release") as caught:
+    with pytest.raises(ConfigError, match=r"written before hierfl 0\.1") as caught:
         go_on(tmp_path, accept_loss=True)
     assert caught.value.hint == "Resume the run with commit f33766a of hierfl."
     assert (tmp_path / "metrics.jsonl").exists()
