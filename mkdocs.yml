@@ -4,7 +4,7 @@ docs_dir: docs
 site_dir: build/site
 exclude_docs: '*.py'
 use_directory_urls: false      # links also work when the site is opened as files
-hooks: [docs/former_addresses.py, docs/mathml.py, docs/repository_pages.py]
+hooks: [docs/mathml.py, docs/repository_pages.py]
 extra_css: [site.css]
 theme:
   name: material

@@ -65,7 +65,7 @@ def test_the_main_path_of_the_manual_can_be_read_in_an_evening() -> None:
 
 
 def test_no_two_pages_have_the_same_name() -> None:
-    """`hierfl docs` and the site's former addresses find a page by its name, in any folder."""
+    """`hierfl docs` finds a page by its name, in any folder."""
     assert len({page.stem for page in PAGES}) == len(PAGES)
 
 
