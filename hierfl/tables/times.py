@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hierfl.config.data_section import Csv
-from hierfl.tables.former_times import parse_former_timestamps
+from hierfl.tables.basic_times import parse_former_timestamps
 from hierfl.tables.time_cells import (
     COMPACT_DATE_PATTERN,
     add_century,

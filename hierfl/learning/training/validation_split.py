@@ -30,11 +30,6 @@ from hierfl.learning.runtime.dataset_sources import BUILTIN_DATASET_FACTS
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import is_user_reference
 from hierfl.learning.splitting.arrangement import SampleArrangement, are_inputs, arrange_samples
-from hierfl.learning.splitting.former import (
-    split_as_stable,
-    split_off_validation,
-    warn_if_shuffled_anew,
-)
 from hierfl.learning.splitting.groups import (
     SampleGroups,
     group_by_identity,
@@ -47,6 +42,11 @@ from hierfl.learning.splitting.layout import (
     Integers,
     Mask,
     SeriesLayout,
+)
+from hierfl.learning.splitting.simple_splits import (
+    split_as_stable,
+    split_off_validation,
+    warn_if_shuffled_anew,
 )
 from hierfl.protocol.group_kinds import GroupKind
 from hierfl.units import join_names

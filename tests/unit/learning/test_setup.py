@@ -14,7 +14,7 @@ from hierfl.deploy.flower.settings import RunConfigValue, build_topology
 from hierfl.errors import DataError
 from hierfl.learning.data.samples import SampleSet, TensorSamples
 from hierfl.learning.data.types import Data
-from hierfl.learning.splitting.former import split_off_validation
+from hierfl.learning.splitting.simple_splits import split_off_validation
 from hierfl.learning.training.node_data import (
     load_node_data,
     make_node,

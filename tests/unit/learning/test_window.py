@@ -17,7 +17,7 @@ from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.readers.csv_table import read_csv
 from hierfl.learning.data.types import Node
 from hierfl.learning.inference.predict_tables import CsvScorer
-from hierfl.learning.splitting.former import split_off_validation
+from hierfl.learning.splitting.simple_splits import split_off_validation
 from tests.unit.learning.probe_predictors import First
 from tests.unit.learning.window_contents import follow, windows
 
