@@ -49,8 +49,7 @@ def merge_numberings(
     """Return the numbering of two groups of nodes together.
 
     Args:
-        first: the numbering of one group; None if the group's loaders do not tell their numbering,
-            or if the group runs a release up to 0.7.0.
+        first: the numbering of one group; None if the group's loaders do not tell their numbering.
         second: the numbering of the other group, or None.
         by_name: whether the groups' classes are matched by their names, and not by numbers.
     """

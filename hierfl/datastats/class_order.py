@@ -1,7 +1,7 @@
 """Decides which output of the model is which class, and warns if loaders use other numbers.
 
-While summaries are merged, `Facts.labels` has the sorted classes with samples, as in all releases,
-and `Facts.numbering` travels beside them. Only the summary of all nodes gets the loaders' order.
+While summaries are merged, `Facts.labels` has the sorted classes with samples, and
+`Facts.numbering` travels beside them. Only the summary of all nodes gets the loaders' order.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from hierfl.units import join_names
 MAX_SHOWN_CLASSES = 20
 
 MATCHED_BY_NUMBER_WARNING = (
-    "have different `classes`, which are matched by number, as up to hierfl 0.7.0, so one output "
-    "stands for several; to match them by name, begin a run with data.class_order: loader"
+    "have different `classes`, which are matched by number, so one output stands for several; "
+    "to match them by name, begin a run with data.class_order: loader"
 )
 
 
@@ -63,8 +63,8 @@ def describe_class_order(facts: Facts) -> str:
         return "" if numbering.names else f"the nodes' data sets {MATCHED_BY_NUMBER_WARNING}"
     if numbering.is_partial:
         return (
-            "some nodes do not name their classes, or have hierfl up to 0.7.0, so their numbers "
-            f"are assumed to have the order of the others: {format_order(numbering.names)}"
+            "some nodes do not name their classes, so their numbers are assumed to have the order "
+            f"of the others: {format_order(numbering.names)}"
         )
     is_kept = find_common_order(numbering.names, facts.class_names)
     if not facts.class_names or (is_kept and not numbering.has_renumbered_parts):
@@ -81,7 +81,7 @@ def describe_class_order(facts: Facts) -> str:
         return f"{order}, as in earlier runs; to keep your numbers, set data.class_order: loader"
     return (
         f"{order}, since the nodes do not agree on their numbers; to keep yours, give all nodes "
-        "the same class folders or Data(labels=...), and a release after 0.7.0"
+        "the same class folders or Data(labels=...)"
     )
 
 
@@ -91,8 +91,8 @@ def describe_own_class_order(name: str, own: Facts, merged: Facts) -> list[str]:
         return []
     if not merged.class_names and merged.numbering is None:
         return [
-            f"{name}: a node or run of hierfl up to 0.7.0 matches the classes by number, so all "
-            f"nodes need the order {format_order(own.numbering.names)}"
+            f"{name}: the run matches the classes by number, so all nodes need the order "
+            f"{format_order(own.numbering.names)}"
         ]
     if not merged.class_names or find_common_order(own.numbering.names, merged.class_names):
         return []

@@ -30,6 +30,7 @@ from hierfl.datastats.name_matching import (
 )
 from hierfl.datastats.profile import DataProfile, merge_profiles
 from hierfl.errors import DataError, PayloadError
+from hierfl.migrate.facts import migrate_facts
 from hierfl.protocol.typed_json import (
     MAX_COUNT,
     FiniteNumber,
@@ -209,11 +210,9 @@ class Facts:
         counts: the number of training samples of each class, in the order of `labels`; empty if
             nothing needs them.
         input_kind: the kind of the inputs, before any encoder; None if they are not one tensor. By
-            default, and in summaries of earlier releases, it is inferred from `shape` and
-            `highest`.
+            default, it is inferred from `shape` and `highest`.
         encoding: the encoder that has turned inputs into vectors; None: there is no encoder.
-        profile: the columns' usual ranges and the time step; None for other data than readings,
-            and up to release 0.3.0.
+        profile: the columns' usual ranges and the time step; None for other data than readings.
         numbering: how the users' loaders number their classes; None: they do not tell.
         local_counts: by `str(label)`, the samples of a node's own data set, if each has one class.
             These counts are never serialized, and a merged summary has the counts of its first
@@ -373,34 +372,19 @@ class Facts:
         unknown = [label for label in other.labels if normalize_class_name(str(label)) not in known]
         return sorted(unknown, key=str)
 
-    def to_bytes(self, with_profile: bool = False, *, with_numbering: bool = False) -> bytes:
-        """Serialize this summary as JSON; releases up to 0.3.0 read it only without the options.
-
-        Args:
-            with_profile: whether to write the whole summary, with `profile` and `numbering`.
-            with_numbering: whether to write `numbering` even without `profile`.
-        """
+    def to_bytes(self, with_profile: bool = True, *, with_numbering: bool = True) -> bytes:
+        """Serialize this summary as JSON, without `local_counts`."""
         tree = {name: value for name, value in vars(self).items() if value is not None}
         tree.pop("local_counts", None)
-        for key in ("categories", "counts"):  # the first release does not know them
-            if not tree[key]:
-                del tree[key]
-        if self.input_kind == _infer_input_kind(self):  # earlier releases refuse keys that are new
-            tree.pop("input_kind", None)
-        for key in tree.keys() & {"inputs", "targets"}:
-            tree[key] = dict(vars(tree[key]))
-            if not tree[key]["missing"]:
-                del tree[key]["missing"]
-        if not with_profile:
-            tree.pop("profile", None)
-        if not (with_profile or with_numbering):
-            tree.pop("numbering", None)
-        _nest_numbering(tree)
         return json.dumps(tree, separators=(",", ":"), allow_nan=False, default=vars).encode()
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Facts:
+    def from_bytes(cls, data: bytes, *, is_stored: bool = False) -> Facts:
         """Parse and validate a summary that `to_bytes` has serialized.
+
+        Args:
+            data: the summary.
+            is_stored: whether it comes from a file, and so may need a migration.
 
         Raises:
             PayloadError: if the bytes are malformed.
@@ -409,29 +393,11 @@ class Facts:
             tree = json.loads(data)
             if not isinstance(tree, dict) or not tree.keys() <= cls.__dataclass_fields__.keys():
                 raise ValueError("unknown keys")
-            _unnest_numbering(tree)
+            if is_stored:
+                tree = migrate_facts(tree)
             return _check_consistency(validate_json_value(cls, tree))
         except (ValueError, RecursionError) as error:
             raise PayloadError(f"the data summary is malformed: {str(error)[:200]}") from None
-
-
-def _nest_numbering(tree: dict[str, Any]) -> None:
-    """Move `numbering` to its place in the released JSON format, below the key "profile".
-
-    The numbering and the profile are unrelated. But releases up to 0.7.0 refuse unknown keys of a
-    summary and ignore unknown keys of a profile, and later releases have stored the numbering
-    there.
-    """
-    if numbering := tree.pop("numbering", None):
-        profile = vars(tree["profile"]) if "profile" in tree else {}
-        tree["profile"] = {**profile, "numbering": numbering}
-
-
-def _unnest_numbering(tree: dict[str, Any]) -> None:
-    """Undo `_nest_numbering` in a parsed summary."""
-    if isinstance(profile := tree.get("profile"), dict) and "numbering" in profile:
-        tree["numbering"] = profile.pop("numbering")
-        tree["profile"] = profile or None
 
 
 def _check_consistency(facts: Facts) -> Facts:

@@ -168,7 +168,7 @@ def check_samples_match_model(
     if targets == "none":
         new_facts = replace(new_facts, target_shape=run.facts.target_shape)
     if not run.facts.columns:
-        new_facts = replace(new_facts, columns=())  # older runs stored no column names
+        new_facts = replace(new_facts, columns=())  # the model takes them by position
     if difference := run.facts.difference(new_facts, "the run", str(path)):
         raise DataError(f"the model cannot be applied to these data: {difference}")
     unknown = run.facts.unknown_labels(new_facts) if targets == "classes" else []

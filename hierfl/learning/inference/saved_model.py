@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -31,11 +30,7 @@ from hierfl.learning.models.encoder import ModelWithEncoder, load_encoder
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.waveform_model import WaveformModel
 from hierfl.learning.models.weights_file import load_weights
-from hierfl.learning.training.node_data import (
-    find_local_devices,
-    load_node_data,
-    require_facts,
-)
+from hierfl.learning.training.node_data import find_local_devices, load_node_data, require_facts
 from hierfl.learning.training.setup import build_flat_model
 from hierfl.learning.training.tasks import (
     Classification,
@@ -46,7 +41,6 @@ from hierfl.learning.training.tasks import (
     make_task,
 )
 from hierfl.numerics.buffers import Array
-from hierfl.process.replace_file import replace_file
 from hierfl.quoting import quote_shell_path
 from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY
 from hierfl.runs.device_models import choose_device_model
@@ -264,9 +258,9 @@ def load_chosen_model(choice: ModelChoice, needs_scaling: bool = True) -> SavedM
     if config.app is not None or not (folder / choice.file).is_file():
         raise _make_no_model_error(folder, config)
     try:
-        facts = Facts.from_bytes((folder / RunFiles.FACTS).read_bytes())
+        facts = Facts.from_bytes((folder / RunFiles.FACTS).read_bytes(), is_stored=True)
     except FileNotFoundError:
-        facts = _recompute_facts(config, folder)
+        facts = _compute_missing_facts(config, folder)
     except (OSError, PayloadError) as error:
         raise ConfigError("RUN", f"{folder / RunFiles.FACTS}: {error}") from error
     if needs_scaling:
@@ -311,8 +305,8 @@ def _make_no_model_error(run: Path, config: Config) -> ConfigError:
     )
 
 
-def _recompute_facts(config: Config, folder: Path) -> Facts:
-    """Return the facts of a run from before 0.1.0, which had no file, and write it if possible.
+def _compute_missing_facts(config: Config, folder: Path) -> Facts:
+    """Summarize the shared data set of a run whose folder has no summary.
 
     Raises:
         ConfigError: if only the devices of the run have its data.
@@ -321,7 +315,4 @@ def _recompute_facts(config: Config, folder: Path) -> Facts:
         raise ConfigError(
             "RUN", f"{folder} has no {RunFiles.FACTS}", "Use the folder of a finished run."
         )
-    facts = require_facts(load_node_data(config))
-    with suppress(OSError):  # others may only read the folder
-        replace_file(folder / RunFiles.FACTS, facts.to_bytes() + b"\n")
-    return facts
+    return require_facts(load_node_data(config))

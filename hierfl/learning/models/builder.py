@@ -21,7 +21,6 @@ from hierfl.learning.data.types import ModelShapes
 from hierfl.learning.models.drawn_constants import find_drawn_constants, undo_first_pass
 from hierfl.learning.models.flat_model import suggest_dtype_fix
 from hierfl.learning.models.state_snapshot import HOOKS, StateSnapshot, preserve_state
-from hierfl.learning.models.trial_traces import record_undone_traces
 from hierfl.learning.models.zoo import BUILTIN_MODELS
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import (
@@ -243,8 +242,7 @@ def _undo_trial_pass(module: nn.Module, shapes: ModelShapes, facts: Facts) -> It
             module(_make_zeros(shapes, facts) + value)
 
     drawn = find_drawn_constants(snapshot, may_undo, run_pass, lambda: preserve_state(module))
-    with record_undone_traces(module):
-        undo_first_pass(snapshot, drawn, may_undo)
+    undo_first_pass(snapshot, drawn, may_undo)
     layers = dict(module.named_modules())
     zero_initialized[module] = [
         name

@@ -19,7 +19,7 @@ from hierfl.algorithms.rates import match_parameter_names
 from hierfl.algorithms.schedule import estimate_steepness
 from hierfl.config.digest import HASH_HEX_DIGITS, ConfigDigest
 from hierfl.errors import ConfigError
-from hierfl.learning.models.trial_traces import collect_compared_options, list_compared_buffers
+from hierfl.learning.models.options import collect_model_options
 from hierfl.learning.runtime.compute_device import as_gpu_vector
 from hierfl.learning.runtime.joint_copies import copy_to_host, copy_together
 from hierfl.numerics.buffers import PackedBits
@@ -110,7 +110,11 @@ class FlatModel:
         if not parameters:
             raise ConfigError("personal", "means all parameters, so devices would share nothing")
         self.module = module
-        self.options = collect_compared_options(module)
+        self.options = collect_model_options(module)
+        # A pass can add or resize a cache, and nodes compare their models at different times.
+        self._buffer_types = {
+            name: _describe_tensor_type(buffer) for name, buffer in module.named_buffers()
+        }
         self.device = torch.device("cpu")
         self.threads: int | None = None
         self.changed_by_evaluation: set[str] = set()
@@ -289,8 +293,8 @@ class FlatModel:
             )
             kind = "personal" if name in self._personal_parameters else kind
             descriptions[name] = f"{_describe_tensor_type(parameter)}, {kind}"
-        for name, buffer in list_compared_buffers(self.module):
-            descriptions[name] = f"{_describe_tensor_type(buffer)}, buffer"
+        for name, buffer_type in self._buffer_types.items():
+            descriptions[name] = f"{buffer_type}, buffer"
         order = hashlib.sha256("\0".join(descriptions).encode()).hexdigest()[:HASH_HEX_DIGITS]
         return {**descriptions, TENSOR_ORDER_KEY: order}
 

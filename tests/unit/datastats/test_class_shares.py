@@ -73,7 +73,7 @@ def test_a_device_tells_nothing_with_privacy_or_in_its_summary():
     private = load_config(None, ["privacy={kind: secure-sum}"])
     assert ClassShares.from_device_facts(private, facts).to_bytes() == b""
     assert ClassShares.from_device_facts(load_config(None), facts).samples == 160
-    assert b"137" not in facts.to_bytes(with_profile=True)
+    assert b"137" not in facts.to_bytes()
 
 
 def collect(facts, sent):

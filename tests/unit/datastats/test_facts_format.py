@@ -1,4 +1,4 @@
-"""A summary's numbering can travel without its profile, and keeps its released place in JSON."""
+"""A serialized summary has its profile and its numbering, each under a key of its own."""
 
 import json
 
@@ -8,22 +8,12 @@ from hierfl.datastats.class_numbering import ClassNumbering
 from hierfl.datastats.facts import Facts
 from hierfl.datastats.profile import DataProfile
 
-PROFILE = DataProfile(time_steps=((60.0, 1),))
-NUMBERING = ClassNumbering(("b", "a"), True)
 
-
-@pytest.mark.parametrize(
-    ("options", "keys", "expected"),
-    [
-        ({}, [], (None, None)),
-        ({"with_numbering": True}, ["numbering"], (None, NUMBERING)),
-        ({"with_profile": True}, ["ranges", "time_steps", "numbering"], (PROFILE, NUMBERING)),
-    ],
-)
-def test_the_chosen_parts_are_written_where_releases_read_them(options, keys, expected):
-    data = Facts(9, labels=(0, 1), profile=PROFILE, numbering=NUMBERING).to_bytes(**options)
-    tree = json.loads(data)
-    assert "numbering" not in tree
-    assert [*tree.get("profile", {})] == keys
-    parsed = Facts.from_bytes(data)
-    assert (parsed.profile, parsed.numbering) == expected
+@pytest.mark.parametrize("profile", [None, DataProfile(time_steps=((60.0, 1),))])
+@pytest.mark.parametrize("numbering", [None, ClassNumbering(("b", "a"), True)])
+def test_the_profile_and_the_numbering_are_read_back(profile, numbering):
+    data = Facts(9, labels=(0, 1), profile=profile, numbering=numbering).to_bytes()
+    assert ("numbering" in json.loads(data)) == (numbering is not None)
+    for is_stored in (False, True):
+        parsed = Facts.from_bytes(data, is_stored=is_stored)
+        assert (parsed.profile, parsed.numbering) == (profile, numbering)

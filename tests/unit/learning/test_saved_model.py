@@ -13,7 +13,6 @@ import pytest
 import torch
 
 from hierfl.api.run import load_run
-from hierfl.datastats.facts import Facts
 from hierfl.errors import DataError
 from hierfl.learning.data.datasets import load_builtin_dataset
 from hierfl.learning.inference.evaluate_files import evaluate_saved_model
@@ -237,21 +236,10 @@ def test_a_model_standardizes_its_inputs_itself_if_asked(hierfl: Run) -> None:
     np.testing.assert_allclose(graph.run(None, {"input": digits.numpy()})[0], expected, atol=1e-4)
 
 
-def test_a_run_without_facts_gets_them_when_it_is_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_run_without_facts_gets_them_from_its_shared_data(tmp_path: Path) -> None:
     shutil.copytree(EARLIER, tmp_path / "run")
-
-    def read_only(*_: object) -> None:
-        raise PermissionError
-
-    with monkeypatch.context() as changed:
-        changed.setattr("hierfl.learning.inference.saved_model.replace_file", read_only)
-        facts = load_model(tmp_path / "run").facts
-    assert facts.shape == (1, 8, 8) and not (tmp_path / "run/facts.json").exists()
-    (tmp_path / "run/facts.json.part").write_text('{"examples": 1')  # killed while it was written
-    assert load_model(tmp_path / "run").facts == facts
-    assert Facts.from_bytes((tmp_path / "run/facts.json").read_bytes()) == facts
+    assert load_model(tmp_path / "run").facts.shape == (1, 8, 8)
+    assert not (tmp_path / "run/facts.json").exists()
 
 
 def test_a_model_folder_has_no_data(hierfl: Run) -> None:

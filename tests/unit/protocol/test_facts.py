@@ -243,8 +243,8 @@ def test_no_summary_makes_the_merged_one_malformed(mean: float) -> None:
         (Facts(1), None),
     ],
 )
-def test_the_kind_of_inputs_is_sent_if_nothing_implies_it(facts: Facts, kind: str | None) -> None:
-    assert facts.input_kind == kind and b"input_kind" not in facts.to_bytes()
+def test_the_kind_of_inputs_is_inferred_unless_it_is_given(facts: Facts, kind: str | None) -> None:
+    assert facts.input_kind == kind
     assert Facts.from_bytes(replace(facts, input_kind="texts").to_bytes()).input_kind == "texts"
 
 

@@ -1,0 +1,21 @@
+"""Migrates a summary of data: `facts.json`, a part of `model.json`, or a value of a checkpoint."""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+def migrate_facts(tree: dict[str, Any]) -> dict[str, Any]:
+    """Return a parsed summary in today's form.
+
+    A summary has no format number. 0.8.0 to 0.12.0 stored the numbering of the classes inside the
+    profile, also if the data had no profile.
+
+    >>> migrate_facts({"examples": 9, "profile": {"numbering": {"names": ["b", "a"]}}})
+    {'examples': 9, 'profile': None, 'numbering': {'names': ['b', 'a']}}
+    """
+    profile = tree.get("profile")
+    if not isinstance(profile, dict) or "numbering" not in profile:
+        return tree
+    rest = {key: value for key, value in profile.items() if key != "numbering"}
+    return tree | {"profile": rest or None, "numbering": profile["numbering"]}
