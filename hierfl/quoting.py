@@ -4,7 +4,7 @@ Names of columns, classes, files and metrics come from users and their data. Pas
 command as they are, they could end a comment, start a formula or run a program.
 
 Where a library has the function, it is used directly: `TopologyDumper` for values in YAML,
-`tomli_w`, `html.escape`, `prometheus_client`, and `shlex.quote` in scripts for sh. The units of
+`tomli_w`, `html.escape`, `prometheus_client`, and `shlex` in scripts for sh. The units of
 systemd only get values whose characters the schemas restrict.
 """
 
@@ -99,44 +99,18 @@ def quote_shell_path(path: str | os.PathLike[str]) -> str:
 
 
 def format_shell_command(*words: str) -> str:
-    """Return the arguments of a command as they are typed in a shell of this system.
+    """Return a command for a message, as it is typed in a shell of this system.
+
+    Characters that are not printable are escaped, so do not give the result to a shell.
 
     >>> format_shell_command("hierfl", "run")
     'hierfl run'
     """
     if sys.platform != "win32":
-        return format_bash_command(words)
+        return escape_unprintable(shlex.join(words))
     from subprocess import list2cmdline
 
-    return list2cmdline(words)
-
-
-def format_bash_command(words: Iterable[str]) -> str:
-    r"""Return a command as one printable line, for bash, zsh and the sh of POSIX.1-2024.
-
-    >>> print(format_bash_command(["cd", "my data", "two\nlines"]))
-    cd 'my data' $'two\012lines'
-    """
-    return " ".join(map(_quote_bash_word, words))
-
-
-def _quote_bash_word(word: str) -> str:
-    if word.isprintable():
-        return shlex.quote(word)
-    letters = (
-        letter if letter.isprintable() and letter not in "\\'" else _escape_as_octal(letter)
-        for letter in word
-    )
-    return f"$'{''.join(letters)}'"
-
-
-def _escape_as_octal(letter: str) -> str:
-    """Escape a character's bytes in octal, which means the same in every locale."""
-    try:
-        encoded = os.fsencode(letter)
-    except UnicodeEncodeError:  # no file or argument can have it
-        encoded = letter.encode(errors="surrogatepass")
-    return "".join(f"\\{byte:03o}" for byte in encoded)
+    return escape_unprintable(list2cmdline(words))
 
 
 # -- C ---------------------------------------------------------------------------------------------

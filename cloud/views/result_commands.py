@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from hierfl.file_names import NodeFiles
 from hierfl.process.compose_origin import ORIGIN_VARIABLE, ComposeOrigin, make_copy_name
 from hierfl.process.program import is_deployed_service
 from hierfl.process.service_advice import FETCH_COMMAND
-from hierfl.quoting import format_bash_command, quote_shell_path
+from hierfl.quoting import escape_unprintable, quote_shell_path
 
 _DEVICE_MODEL = NodeFiles(Path("/state"), "DEVICE").model
 """Where a device's container keeps the device's own model."""
@@ -32,7 +33,7 @@ def format_predict_command(run: Path, config: Config | None, has_own_models: boo
         service = "DEVICE_OR_ITS_HOST" if config and config.hosts else "DEVICE"
         model = _DEVICE_MODEL
     compose = ComposeOrigin.from_environment().format_compose_command()
-    arguments = format_bash_command([service, "predict", str(model), "/new/FILE"])
+    arguments = escape_unprintable(shlex.join([service, "predict", str(model), "/new/FILE"]))
     return f'{compose} run --rm --no-deps -v "$PWD:/new:ro" {arguments}'
 
 
@@ -43,4 +44,4 @@ def suggest_copying_results(run: Path) -> Iterator[str]:
     if ORIGIN_VARIABLE in os.environ:
         prefix = ComposeOrigin.from_environment().get_container_prefix(run)
         copy = ["docker", "cp", f"{prefix}-{CLOUD}:{run}", make_copy_name(prefix)]
-        yield f"Copy the results out of the container: {format_bash_command(copy)}"
+        yield f"Copy the results out of the container: {escape_unprintable(shlex.join(copy))}"

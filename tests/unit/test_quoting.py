@@ -133,13 +133,16 @@ def check_project(text):
     blocks = [
         token.content for token in MARKDOWN.parse(files["README.md"]) if token.markup == "```"
     ]
-    assert words_of(blocks[1].removesuffix("\n"))[3:5] == ["--data", f"{root}/pi"]
+    assert words_of(blocks[1].removesuffix("\n"))[3:5] == [
+        "--data",
+        escape_unprintable(f"{root}/pi"),
+    ]
 
 
 def check_hints(text):
     """A folder in a printed command, and a value that is to be typed into a topology."""
     (word,) = words_of(quote_shell_path(file_name(text)))
-    assert Path(word) == Path(file_name(text))
+    assert Path(word) == Path(escape_unprintable(file_name(text)))
     assert not word.startswith("-")
     assert yaml.load(f"{{key: {format_inline_value(text)}}}", TopologyLoader) == {"key": text}
 
@@ -151,9 +154,9 @@ def check_compose(text):
     setting = f"meter={{d: {format_inline_value(text)}}}"
     written = render_compose_file(topology, [setting])
     file, *options = words_of(written.split("\n")[0].removeprefix("# Made by: hierfl compose "))
-    assert topology.samefile(file)
+    assert Path(file).name == escape_unprintable(topology.name)
     assert not file.startswith("-")
-    assert options == ["--set", setting]
+    assert options == ["--set", escape_unprintable(setting)]
     tree = yaml.safe_load(written)
     assert {*tree} == {"services", "networks", "volumes"}
     # Compose 1 replaces variables with this class. Without values, it fails if there is one.
@@ -290,9 +293,8 @@ def test_a_compiler_reads_a_string_of_c_back(tmp_path):
     assert subprocess.check_output(tmp_path / "print") == text.encode()
 
 
-def test_a_printed_command_names_a_folder_whose_name_is_not_utf_8():
-    name = os.fsdecode(b"M\xfcller")
-    assert words_of(quote_shell_path(name)) == [name]
+def test_a_printed_command_escapes_a_name_that_is_not_utf_8():
+    assert words_of(quote_shell_path(os.fsdecode(b"M\xfcller"))) == [r"M\udcfcller"]
 
 
 def test_compose_does_not_take_the_name_of_a_node_for_a_number(tmp_path):
