@@ -11,7 +11,7 @@ import functools
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NoReturn
@@ -37,7 +37,7 @@ def adapt_to_container(command: Callable[..., None]) -> Callable[..., None]:
         if not is_in_container() or options.get("launched"):
             command(**options)
             return
-        uses_compose = is_in_compose() or _is_compose_command(options["topology"], options["sets"])
+        uses_compose = is_in_compose()
         if os.getpid() == 1:
             _enter_memory_watch(options.get("name") or options["names"][0], uses_compose)
         is_first_process = NODE_VARIABLE not in os.environ  # others follow with `repeat`
@@ -70,18 +70,6 @@ def describe_new_run(folder: Path) -> str:
     from hierfl.deploy.containers.changes import format_restart_commands
 
     return f"; to copy it and train again:\n{format_restart_commands(folder)}"
-
-
-def _is_compose_command(topology: Path, overrides: Sequence[str]) -> bool:
-    """Return whether a node has the arguments that `hierfl compose` writes.
-
-    Files of 0.8.0 and before set no `ORIGIN_VARIABLE`, so only the arguments identify such a
-    compose file.
-    """
-    from hierfl.deploy.containers import layout
-
-    paths = (Path(layout.TOPOLOGY_PATH), Path(layout.SETTINGS_PATH, layout.SETTINGS_FILE_NAME))
-    return topology in paths and any(text.endswith(f":{layout.LINK_PORT}") for text in overrides)
 
 
 def _enter_memory_watch(name: str, uses_compose: bool) -> NoReturn:

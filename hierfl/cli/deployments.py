@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable, Sequence
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -14,7 +12,6 @@ import typer
 from hierfl.cli.on_hosts import AskSudoOption, ask_sudo_password
 from hierfl.cli.options import OverridesOption, TopologyArgument, make_out_option
 from hierfl.cli.run_context import load_resolved_config
-from hierfl.deprecation import warn_of_former_name
 from hierfl.errors import ConfigError
 from hierfl.quoting import escape_unprintable, format_path_argument
 
@@ -44,18 +41,6 @@ AdoptOption = Annotated[
     bool,
     typer.Option("--adopt", help="With --apply, take the federation on the machines for this one."),
 ]
-
-_INSTALLATION_OPTIONS = ("--wheel", "--constraints")
-_OPTIONS_WITH_VALUE = (
-    "--hosts",
-    "--set",
-    "--do",
-    "--out",
-    "-o",
-    "--lines",
-    "-n",
-    *_INSTALLATION_OPTIONS,
-)
 
 
 def deploy(
@@ -272,64 +257,6 @@ def remove(
 COMMAND_BY_ACTION: dict[str, Callable[..., None]] = {
     command.__name__: command for command in (status, train, fetch, logs, stop, start, remove)
 }
-
-
-def select_deploy_command(arguments: Sequence[str]) -> list[str]:
-    """Return the name of the command that the arguments of `hierfl deploy` mean, and its arguments.
-
-    An action may stand anywhere among the arguments, or after `--do`.
-
-    >>> select_deploy_command(["tree.yaml", "--hosts", "stop", "logs"])
-    ['deploy logs', 'tree.yaml', '--hosts', 'stop']
-
-    Raises:
-        ConfigError: if there are more words than an action and a file, or the options conflict.
-    """
-    words, options = _split_arguments(arguments)
-    actions = [option[-1] for option in options if option[0] == "--do" and len(option) > 1]
-    for action in actions:
-        warn_of_former_name(f"hierfl deploy --do {action}", f"hierfl deploy {action}")
-    nodes = []
-    if len(words) == 3 and "logs" in words:  # the node may have the name of an action
-        words.remove("logs")
-        topology, *nodes = sorted(words, key=lambda word: not os.path.isfile(word))
-        words = [topology, "logs"]
-    # Actions go to the end. A topology may have the name of an action, but is a file.
-    files = sorted(words, key=lambda word: (word in COMMAND_BY_ACTION, not os.path.isfile(word)))
-    is_only_file = len(files) == 1 and os.path.isfile(files[0])
-    if files and files[-1] in COMMAND_BY_ACTION and not is_only_file:
-        actions.append(files.pop())
-    if len(files) > 1 or len(actions) > 1 or not {*actions} <= COMMAND_BY_ACTION.keys():
-        raise ConfigError(
-            "",
-            f"expected a topology file and at most one action, got {' '.join([*actions, *files])}",
-            f"The actions on installed nodes are {', '.join(COMMAND_BY_ACTION)}.",
-        )
-    if actions and ["--apply"] in options and actions != ["train"]:
-        raise ConfigError("--apply", f"cannot be combined with {actions[0]}", "Run two commands.")
-    # Up to 0.10.0, the actions have accepted the options of the installation, and ignored them.
-    ignored = ("--do", *(_INSTALLATION_OPTIONS if actions and actions != ["train"] else ()))
-    options = [given for given in options if not (actions and given[0] in ignored)]
-    files = [*map(format_path_argument, files), *nodes]
-    return [" ".join(["deploy", *actions]), *files, *(word for given in options for word in given)]
-
-
-def _split_arguments(arguments: Sequence[str]) -> tuple[list[str], list[list[str]]]:
-    """Return the words that are no options, and each option with its value."""
-    words: list[str] = []
-    options = []
-    remaining = iter(arguments)
-    for word in remaining:
-        name, equals, value = word.partition("=")
-        if word == "--":
-            words += remaining
-        elif not word.startswith("-"):
-            words.append(word)
-        elif name not in _OPTIONS_WITH_VALUE:
-            options.append([word])
-        else:
-            options.append([name, value] if equals else [name, *islice(remaining, 1)])
-    return words, options
 
 
 def _open_deployment(

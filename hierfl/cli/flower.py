@@ -12,6 +12,7 @@ import typer
 from hierfl.cli.options import (
     OptionalTopologyArgument,
     OverridesOption,
+    PageCommand,
     PageOption,
     RunFolderOption,
     make_count_option,
@@ -60,7 +61,7 @@ SuperNodePortOption = Annotated[
 DEFAULT_FLOWER_HOME = Path(".hierfl/flower")
 
 
-@flower.command()
+@flower.command(cls=PageCommand)
 def run(
     folder: Annotated[
         Path | None,

@@ -33,7 +33,7 @@ from hierfl.cli import (
 )
 from hierfl.cli.container_nodes import adapt_to_container
 from hierfl.cli.old_packages import find_old_packages, make_old_packages_error
-from hierfl.cli.options import insert_default_page_address, upgrade_legacy_args
+from hierfl.cli.options import PageCommand
 from hierfl.cli.run_context import discard_output
 from hierfl.encoding import format_path
 from hierfl.errors import ConfigError, HierflError, RunFailed, format_error, format_pip_command
@@ -99,8 +99,9 @@ class BasicCommandsGroup(TyperGroup):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] == "deploy" and not ctx.resilient_parsing:
-            args = deployments.select_deploy_command(args[1:])
+        name = " ".join(args[:2])
+        if name in self.commands:  # such as `deploy status`
+            return name, self.commands[name], args[2:]
         return super().resolve_command(ctx, args)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -158,8 +159,11 @@ PANEL_BY_COMMAND: dict[Callable[..., None], str] = {
     experiments.plan: MACHINES_PANEL,
     experiments.loadtest: MACHINES_PANEL,
 }
+_CLASS_BY_COMMAND = {"run": PageCommand, "cloud": PageCommand}
 for command_function, panel in PANEL_BY_COMMAND.items():
-    app.command(command_function.__name__.rstrip("_"), rich_help_panel=panel)(command_function)
+    command_name = command_function.__name__.rstrip("_")
+    command_class = _CLASS_BY_COMMAND.get(command_name)
+    app.command(command_name, cls=command_class, rich_help_panel=panel)(command_function)
 # `hierfl deploy TOPOLOGY` is a command itself, so its actions cannot be the commands of a group.
 for action, function in deployments.COMMAND_BY_ACTION.items():
     app.command(f"deploy {action}", rich_help_panel=MACHINES_PANEL)(function)
@@ -271,17 +275,13 @@ def _format_warning(
     lineno: int,
     line: str | None = None,
 ) -> str:
-    """Format a `FutureWarning`, such as of a former name, without its place in the code."""
-    if category is FutureWarning:
-        return f"warning: {message}\n"
+    """Format a warning as one line, without the source code that has caused it."""
     return f"{filename}:{lineno}: {category.__name__}: {message}\n"
 
 
 def _run_command_line(arguments: list[str]) -> int:
     try:
-        with get_parser().make_context(
-            "hierfl", insert_default_page_address(upgrade_legacy_args(arguments))
-        ) as context:
+        with get_parser().make_context("hierfl", [*arguments]) as context:
             get_parser().invoke(context)
         sys.stdout.flush()
     except click.exceptions.Exit as done:
@@ -362,12 +362,8 @@ def _convert_usage_error(error: click.UsageError, arguments: Sequence[str]) -> C
 
         name = error.option_name.lstrip("-").replace("-", "_")
         if key := next(iter(find_keys_by_name(name, Config)), None):
-            quoted = format_shell_command(
-                hide_option_secrets(f"{key}={_find_option_value(error.option_name, arguments)}")
-            )
-            return ConfigError(
-                "", f"no such option: {error.option_name}", f"Did you mean --set {quoted}?"
-            )
+            hint = f"Did you mean --set {key}=VALUE?"
+            return ConfigError("", f"no such option: {error.option_name}", hint)
     # click and typer each append "Did you mean ...?"; only one of the two is kept.
     line = " ".join(error.format_message().split())  # choices are listed with tabs
     once = re.sub(r"( Did you mean [^?]+\?)\1", r"\1", line)
@@ -385,16 +381,6 @@ def _has_set_option(context: click.Context | None) -> bool:
     return context is not None and any(
         "--set" in parameter.opts for parameter in context.command.params
     )
-
-
-def _find_option_value(option: str, arguments: Sequence[str]) -> str:
-    """Return the value that was given for an option, or "VALUE"."""
-    for argument, following in zip(arguments, [*arguments[1:], ""], strict=True):
-        if argument.startswith(f"{option}="):
-            return argument.partition("=")[2]
-        if argument == option and following and not following.startswith("-"):
-            return following
-    return "VALUE"
 
 
 def _report_error(error: HierflError) -> int:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from itertools import zip_longest
 from pathlib import Path
 from typing import Annotated, Any
 
+import click
 import typer
+from typer.core import TyperCommand
 
-from hierfl.deprecation import warn_of_former_name
 from hierfl.errors import ConfigError
 
 
@@ -63,61 +62,34 @@ AcceptLossOption = Annotated[
     bool,
     typer.Option("--accept-loss", help="Continue even if some of the run's state is lost."),
 ]
-PageOption = Annotated[
-    str | None,
-    typer.Option(
-        metavar="[HOST:PORT]",
-        help="Serve a live web page of the run at this address. Default: a free port on localhost.",
-    ),
-]
+PageOption = Annotated[str | None, typer.Option()]
+"""The option `--page` of a `PageCommand`, which defines it."""
 
 DEFAULT_PAGE_ADDRESS = "127.0.0.1:0"
 """The default address of `--page`."""
 
 
-def insert_default_page_address(arguments: Sequence[str]) -> list[str]:
-    """Insert the default address after a `--page` without one, which typer does not support.
+class PageCommand(TyperCommand):
+    """A command whose `--page` may lack its address. Click has such options, but Typer has none."""
 
-    >>> insert_default_page_address(["run", "--page", "tree.yaml"])
-    ['run', '--page', '127.0.0.1:0', 'tree.yaml']
-    """
-    given: list[str] = []
-    for word, following in zip_longest(arguments, arguments[1:], fillvalue=""):
-        given.append(word)
-        if word == "--page" and not re.search(r"(^|:)\d+$", following):
-            given.append(DEFAULT_PAGE_ADDRESS)
-    return given
+    def __init__(self, *args: Any, **settings: Any) -> None:
+        super().__init__(*args, **settings)
+        names = [parameter.name for parameter in self.params]
+        self.params[names.index("page")] = click.Option(
+            ["--page"],
+            is_flag=False,
+            flag_value=DEFAULT_PAGE_ADDRESS,
+            metavar="[HOST:PORT]",
+            help="Serve a live web page of the run at this address. "
+            "Default: a free port on localhost.",
+        )
 
-
-LEGACY_COMMANDS = {
-    "accelerate": ("flower", "run"),
-    "up": ("flower", "up"),
-    "down": ("flower", "down"),
-    "link": ("testbed",),
-}
-"""The current words of each renamed command, by its former name."""
-
-LEGACY_OPTIONS = {
-    ("init", "--dataset"): "--data",
-    ("data", "--data-root"): "--data",
-    ("flower", "--data-root"): "--data",
-}
-"""The current name of each renamed option, by the command's first word and the former name."""
-
-
-def upgrade_legacy_args(arguments: Sequence[str]) -> list[str]:
-    """Replace former names of commands and options in a command line, with a warning.
-
-    >>> upgrade_legacy_args(["validate", "tree.yaml"])
-    ['validate', 'tree.yaml']
-    """
-    first, *rest = arguments or [""]
-    if first in LEGACY_COMMANDS:
-        warn_of_former_name(f"hierfl {first}", f"hierfl {' '.join(LEGACY_COMMANDS[first])}")
-    words = [*LEGACY_COMMANDS.get(first, arguments[:1]), *rest]
-    for i, word in enumerate(words):
-        name, equals, value = word.partition("=")
-        if new_name := LEGACY_OPTIONS.get((words[0], name)):
-            warn_of_former_name(f"hierfl {words[0]} {name}", new_name)
-            words[i] = f"{new_name}{equals}{value}"
-    return words
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse a command line, in which the word after `--page` may be the command's file."""
+        values, _, _ = self.make_parser(ctx).parse_args([*args])
+        word = values.get("page")
+        if not isinstance(word, str) or f"--page={word}" in args or re.search(r"(^|:)\d+$", word):
+            return super().parse_args(ctx, args)
+        rest = super().parse_args(ctx, [word, *args])
+        ctx.params["page"] = DEFAULT_PAGE_ADDRESS
+        return rest

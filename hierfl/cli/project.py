@@ -33,20 +33,6 @@ PRIVACY_CHOICES = ("secure-sum", "sign-dp")
 NO_TARGET = "nothing"
 """The answer to the question for the target that chooses `reconstruction`."""
 
-FORMER_PAGES = {
-    "accelerate": "flower-apps",
-    "accuracy": "results",
-    "benchmarks": "results",
-    "faq": "index",
-    "flower": "flower-engine",
-    "flower-edges": "flower-script-rules",
-    "flower-rules": "flower-app-rules",
-    "regions": "scale",
-    "testbed": "experiments",
-    "troubleshooting": "reliability",
-}
-"""The names that pages had in earlier releases, and the pages that have their text now."""
-
 _PART_OR_PAGE = r"(?m)^### (.+)$|^- \[.+?\]\((?:\w+/)?([\w-]+)\.md\)"
 """Matches the heading of a part, or the link to a page, in the manual's table of contents."""
 
@@ -433,13 +419,12 @@ def docs(
 
 
 def _find_page_name(page: str) -> str:
-    """Return the present name of a page that is given by any name that it had, or by its path.
+    """Return the name of a page that is given by its name, its path or a link.
 
-    >>> _find_page_name("accuracy"), _find_page_name("docs/flower-apps.md#votes")
+    >>> _find_page_name("results"), _find_page_name("docs/flower-apps.md#votes")
     ('results', 'flower-apps')
     """
-    name = page.partition("#")[0].rpartition("/")[2].removesuffix(".md")
-    return FORMER_PAGES.get(name, name)
+    return page.partition("#")[0].rpartition("/")[2].removesuffix(".md")
 
 
 def _format_contents(pages: Mapping[str, str]) -> str:

@@ -16,7 +16,6 @@ from typing import Any
 from hierfl.code_copy import freeze_user_code
 from hierfl.config import load_config
 from hierfl.deploy.ssh.trials.runner import HostRunner
-from hierfl.deprecation import warn_of_former_name
 from hierfl.errors import ConfigError
 from hierfl.experiments.code_versions import describe_code_versions, exclude_other_code
 from hierfl.experiments.figure import PLOT_FILE, write_sweep_plot
@@ -88,21 +87,18 @@ def run_sweep(
         HierflError: for any expected error.
     """
     target_value = parse_target(target)
-    settings = expand_grid([*overrides, *varied], "--grid")
+    settings = expand_grid(varied, "--grid", overrides)
     if not settings[0]:
         raise ConfigError("--grid", "is missing", "Give a key and its values: algorithm.lr=0.1,0.2")
-    if len(expand_grid(overrides, "--set")) > 1:
-        warn_of_former_name("hierfl sweep --set KEY=A,B", "--grid KEY=A,B")
     varying_keys = [key for key in settings[0] if len({setting[key] for setting in settings}) > 1]
     named_keys = [*dict.fromkeys([*varying_keys, *(text.partition("=")[0] for text in varied)])]
-    common = [text for text in overrides if text.partition("=")[0] not in varying_keys]
     place = prepare_trial_place(out, hosts)
     configs = [
         load_trial_config(topology, [*place, *_format_overrides(setting)], out)
         for setting in settings
     ]
     trials = []
-    registry = TrialRegistry(out, topology, common)
+    registry = TrialRegistry(out, topology, overrides)
     with registry.lock_and_load():
         shown_settings = hide_grid_secrets(settings)
         for given, setting, config in zip(settings, shown_settings, configs, strict=True):

@@ -98,7 +98,9 @@ def parse_variant(text: str) -> list[str]:
     return overrides
 
 
-def expand_grid(texts: Sequence[str], option: str) -> list[dict[str, str]]:
+def expand_grid(
+    texts: Sequence[str], option: str, overrides: Sequence[str] = ()
+) -> list[dict[str, str]]:
     """Return all combinations of the values of some keys; the last key varies fastest.
 
     >>> expand_grid(["algorithm.lr=0.1,0.2", "edges=[{name: a, devices: 1}]"], "--grid")[1]
@@ -107,11 +109,17 @@ def expand_grid(texts: Sequence[str], option: str) -> list[dict[str, str]]:
     Args:
         texts: the keys of a topology and their values, `key=value,value,...`.
         option: the option with these texts, for error messages.
+        overrides: the texts of `--set`, `key=value`, with which each combination begins.
 
     Raises:
         ConfigError: if a text has another form, or a key occurs twice.
     """
     axes: dict[str, list[str]] = {}
+    for text in overrides:
+        key, equals, value = text.partition("=")
+        if not (key and equals):
+            raise ConfigError(f"--set {hide_option_secrets(text)}", "expected key=value")
+        axes[key] = [value.strip()]
     for text in texts:
         key, equals, values = text.partition("=")
         shown = f"{option} {hide_option_secrets(text)}"

@@ -78,16 +78,11 @@ def test_the_pages_can_be_read_without_a_clone(hierfl: Run) -> None:
 @pytest.mark.parametrize(
     ("name", "heading"),
     [
-        ("accuracy", "# Results"),
-        ("flower", "## The run config"),
-        ("flower-edges", "## An edge as one client"),
-        ("flower-rules", "## What differs from Flower"),
-        ("troubleshooting", "## Error messages"),
         ("docs/flower-apps.md", "# Flower apps"),
         ("sensors/alarms", "# Anomaly detection and alarms"),
     ],
 )
-def test_the_former_name_of_a_page_leads_to_its_text(hierfl: Run, name, heading) -> None:
+def test_the_path_of_a_page_leads_to_its_text(hierfl: Run, name, heading) -> None:
     assert heading in hierfl("docs", name).out.splitlines()
 
 

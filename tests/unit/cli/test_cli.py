@@ -7,14 +7,12 @@ import signal
 import struct
 import subprocess
 import sys
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from hierfl import __version__
 from hierfl.cli import main
-from hierfl.cli.options import upgrade_legacy_args
 from hierfl.config import Config, load_config
 from hierfl.config.paths import make_paths_absolute
 from hierfl.errors import ConfigError, RunFailed
@@ -243,21 +241,3 @@ def test_nothing_is_imported_before_it_is_needed(program: str, without: str) -> 
         [sys.executable, "-c", check], env=environment(), capture_output=True, text=True, check=True
     )
     assert done.stdout.strip() == ""
-
-
-@pytest.mark.parametrize(
-    ("former", "now"),
-    [
-        ("accelerate app --nodes 2", "flower run app --nodes 2"),
-        ("up device --data-root d", "flower up device --data d"),
-        ("down", "flower down"),
-        ("link cut pi", "testbed cut pi"),
-        ("init garden --dataset=own", "init garden --data=own"),
-        ("data get mnist --data-root d", "data get mnist --data d"),
-        ("run up --set a=link", "run up --set a=link"),
-        ("", ""),
-    ],
-)
-def test_former_commands_go_on_working(former: str, now: str) -> None:
-    with pytest.warns(FutureWarning, match="hierfl .* is now") if former != now else nullcontext():
-        assert upgrade_legacy_args(former.split()) == now.split()

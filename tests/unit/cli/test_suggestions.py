@@ -13,11 +13,11 @@ from hierfl.errors import ConfigError
 @pytest.mark.parametrize(
     ("arguments", "hint"),
     [
-        (["run", "--rounds", "3"], "--set algorithm.rounds=3"),
-        (["run", "--rounds=3"], "--set algorithm.rounds=3"),
-        (["run", "--edge-steps", "5"], "--set algorithm.edge_steps=5"),
+        (["run", "--rounds", "3"], "--set algorithm.rounds=VALUE"),
+        (["run", "--rounds=3"], "--set algorithm.rounds=VALUE"),
+        (["run", "--edge-steps", "5"], "--set algorithm.edge_steps=VALUE"),
         (["validate", "x.yaml", "--lr"], "--set algorithm.lr=VALUE"),
-        (["device", "x.yaml", "--seed", "2"], "--set seed=2"),
+        (["device", "x.yaml", "--seed", "2"], "--set seed=VALUE"),
     ],
 )
 def test_a_key_that_is_given_as_an_option(

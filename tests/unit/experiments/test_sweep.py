@@ -19,18 +19,15 @@ from hierfl.runs.folder import claim_run_folder
 from tests.support.nodes.harness import started
 from tests.unit.conftest import Run
 
-ALLOW_FORMER_SET = pytest.mark.filterwarnings("ignore:hierfl sweep --set KEY=A,B is now --grid")
-
 
 @pytest.mark.slow
-@ALLOW_FORMER_SET
 def test_all_combinations_are_run_once_and_seeds_are_averaged(hierfl: Run, tree: Path) -> None:
     command = (
         "sweep",
         tree,
-        "--set",
+        "--grid",
         "algorithm.name=hier-sgd,hier-signsgd",
-        "--set",
+        "--grid",
         "seed=1,2",
         "--set",
         "algorithm.momentum=0.5",
@@ -72,7 +69,6 @@ def test_one_value_of_everything_is_one_run(hierfl: Run, tree: Path) -> None:
 
 
 @pytest.mark.slow
-@ALLOW_FORMER_SET
 def test_a_task_without_accuracy_reports_its_loss(hierfl: Run, tree: Path) -> None:
     code, out, err = hierfl(
         "sweep",
@@ -81,7 +77,7 @@ def test_a_task_without_accuracy_reports_its_loss(hierfl: Run, tree: Path) -> No
         "task=reconstruction",
         "--set",
         "model=autoencoder",
-        "--set",
+        "--grid",
         "algorithm.lr=0.001,0.002",
         "--out",
         "out",
@@ -94,7 +90,6 @@ def test_a_task_without_accuracy_reports_its_loss(hierfl: Run, tree: Path) -> No
 
 
 @pytest.mark.slow
-@ALLOW_FORMER_SET
 def test_a_run_that_fails_is_a_row_without_metrics(hierfl: Run, tree: Path) -> None:
     code, out, err = hierfl(
         "sweep",
@@ -103,7 +98,7 @@ def test_a_run_that_fails_is_a_row_without_metrics(hierfl: Run, tree: Path) -> N
         "out",
         "--set",
         "algorithm.name=hier-sgd",
-        "--set",
+        "--grid",
         "algorithm.lr=1e30,0.01",
     )
     assert (code, err) == (0, "")
@@ -161,13 +156,19 @@ def test_the_metric_of_the_topology_has_a_column(tmp_path: Path) -> None:
         ("seed=2", "seed occurs twice"),
     ],
 )
-@pytest.mark.filterwarnings("ignore:hierfl sweep --set:FutureWarning")
 def test_errors_are_reported_before_anything_runs(
     hierfl: Run, tree: Path, text: str, says: str
 ) -> None:
-    result = hierfl("sweep", tree, "--set", "seed=1", "--set", text)
+    result = hierfl("sweep", tree, "--set", "seed=1", "--grid", text)
     assert result.code == 2
     assert says in result.err
+    assert not Path("runs").exists()
+
+
+def test_a_comma_after_set_does_not_make_an_axis(hierfl: Run, tree: Path) -> None:
+    result = hierfl("sweep", tree, "--grid", "seed=1,2", "--set", "algorithm.lr=0.1,0.2")
+    assert result.code == 2
+    assert "algorithm.lr" in result.err
     assert not Path("runs").exists()
 
 

@@ -23,7 +23,6 @@ from hierfl.cloud.views.page.document import load_page_html
 from hierfl.cloud.views.page.endpoint import HttpEndpoint, open_page_endpoint
 from hierfl.cloud.views.page.server import LivePageServer, NodeControls
 from hierfl.cloud.views.state import RunState
-from hierfl.compat.adapters.page_state import PageState
 from hierfl.config import Config
 from hierfl.config.sections import Repeat
 from hierfl.errors import ConfigError, RunFailed
@@ -278,13 +277,3 @@ def test_earlier_runs_of_a_federation_that_goes_on_are_events(tmp_path: Path) ->
         _, whole = next(events(at(url, "events")))
     said = [event["text"].partition(": ")[2] for event in whole["events"]]
     assert said == ["accuracy 0.5, loss 0.3456", "accuracy 0.75, loss 0.3456"]
-
-
-def test_the_state_of_the_first_release_goes_on_working() -> None:
-    with pytest.warns(FutureWarning, match="RunState"):
-        state = PageState(CONFIG, [evaluated(1).metrics.to_json()])
-    state.handle(evaluated(2, 0.9), 7.0)
-    assert [row["accuracy"] for row in state.whole()["history"]][-1] == 0.9
-    assert state.now()["phase"] == "waiting"
-    state.close(8.0)
-    assert state.now()["phase"] == "stopped"
