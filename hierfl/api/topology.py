@@ -14,6 +14,7 @@ from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.config.read import apply_set_options, make_config, parse_yaml, read_raw_config
 from hierfl.config.secrets import write_topology_file
 from hierfl.errors import ConfigError
+from hierfl.migrate.pickles import migrate_topology
 
 
 class Topology:
@@ -43,8 +44,6 @@ class Topology:
     2
     """
 
-    given_strategy: object = None  # topologies that earlier releases have pickled lack it
-
     def __init__(
         self,
         path: Path | str | Mapping[str, Any] | None = None,
@@ -56,7 +55,9 @@ class Topology:
             keys = {**path, **keys}
             path = None
         cloud = keys.get("cloud")
-        self.given_strategy = cloud.get("strategy") if isinstance(cloud, Mapping) else None
+        self.given_strategy: object = None
+        if isinstance(cloud, Mapping):
+            self.given_strategy = cloud.get("strategy")
         file_keys = read_raw_config(Path(path) if path is not None else None)
         self._tree = file_keys | _convert_to_yaml_value(keys)
         if path is not None:
@@ -65,6 +66,10 @@ class Topology:
                 self._tree["folder"] = str(folder)
         given = apply_set_options(self._tree, sets)
         self.config = make_config(self._tree, None if path is None else str(path), given)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        migrate_topology(self)
 
     def replace(self, *texts: str, sets: Sequence[str] = (), **keys: Any) -> Topology:
         """Return a topology with some keys replaced.

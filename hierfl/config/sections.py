@@ -36,6 +36,7 @@ from hierfl.config.types import (
     Url,
 )
 from hierfl.config.validators import make_validation_error
+from hierfl.migrate.module_names import add_stored_names
 
 METRIC_MODES: dict[str, Literal["min", "max"]] = {
     "loss": "min",
@@ -722,3 +723,6 @@ class MetricExporters(ConfigSection):
     mlflow: NonEmptyText | None = None
     wandb: NonEmptyText | None = None
     otlp: Url | None = None
+
+
+add_stored_names(__name__)

@@ -35,6 +35,7 @@ from hierfl.config.validators import (
     check_not_empty,
     make_validation_error,
 )
+from hierfl.migrate.pickles import migrate_config_section
 
 
 def _validate_scalar(value: Any) -> Any:
@@ -197,3 +198,7 @@ class ConfigSection(BaseModel):
     """The base class of all sections of a topology: immutable, and unknown keys are errors."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        super().__setstate__(state)
+        migrate_config_section(self)

@@ -31,6 +31,7 @@ from hierfl.datastats.name_matching import (
 from hierfl.datastats.profile import DataProfile, merge_profiles
 from hierfl.errors import DataError, PayloadError
 from hierfl.migrate.facts import migrate_facts
+from hierfl.migrate.pickles import add_dataclass_fields
 from hierfl.protocol.typed_json import (
     MAX_COUNT,
     FiniteNumber,
@@ -104,6 +105,10 @@ class FeatureMoments:
     mean: TupleOf[FiniteNumber]
     m2: TupleOf[NonNegativeNumber]
     missing: TupleOf[JsonCount] = ()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        add_dataclass_fields(self)
 
     @classmethod
     def of(cls, values: Float64) -> FeatureMoments:
@@ -239,6 +244,11 @@ class Facts:
     def __post_init__(self) -> None:
         """Infer `input_kind` if it is not given."""
         object.__setattr__(self, "input_kind", self.input_kind or _infer_input_kind(self))
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        add_dataclass_fields(self)
+        self.__post_init__()
 
     @property
     def sources(self) -> tuple[str, ...]:

@@ -15,3 +15,7 @@ a message is sent. The modules of this package send nothing.
 - `model_warnings`: the devices' warnings about a user's model.
 - `typed_json`: the validation of a peer's JSON against type annotations.
 """
+
+from hierfl.migrate.module_names import locate_stored_modules
+
+__path__.append(locate_stored_modules(__name__))

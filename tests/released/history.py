@@ -29,6 +29,7 @@ COMMITS = (
     "d77c58e0",
     "f0fd1e17",
     "258eee9f",
+    "ddcee3c6",
 )
 """The releases from 0.1.0 on, in their order; the second and third are both 0.2.0."""
 
@@ -89,7 +90,7 @@ def _extract_source(release: Release) -> None:
 
 
 def _create_environment(release: Release, source: Path) -> None:
-    """Install by paths, without a build. The .pth file of the present hierfl is not read."""
+    """Install by paths, without a build."""
     venv.create(release.folder / "env", symlinks=True)
     (packages,) = release.folder.glob("env/lib/python*/site-packages")
     (packages / "paths.pth").write_text(f"{source}\n{sysconfig.get_path('purelib')}\n")

@@ -94,7 +94,8 @@ def list_uses(name: str, inputs: str) -> dict[str, str]:
         uses["hierfl.load_model(run.folder)"] = f"it.predict({ROWS}).tolist()[-1:]"
     if name == "table":
         uses["run"] = "[it.summary['rounds'], *it.metrics.column('accuracy')]"
-        uses["run.config"] = "[it.data.validation, 'most_examples' in it.to_yaml()]"
+        uses["run.config"] = "[it.data.validation, 'validation' in it.to_yaml()]"
+        uses["topology"] = "[it.replace('seed=2').config.data.validation]"
         uses["run.facts"] = "[it.from_bytes(it.to_bytes()).classes]"
     return uses
 
@@ -112,7 +113,7 @@ def make_objects() -> dict[str, tuple[object, str, list[object]]]:
             continue
         for source, use in list_uses(name, inputs).items():
             try:
-                made = eval(source, {"hierfl": hierfl, "run": run})
+                made = eval(source, {"hierfl": hierfl, "run": run, "topology": topology})
             except (AttributeError, TypeError) as error:
                 print(f"left out {name}, {source}: {error}")
             else:

@@ -3,34 +3,24 @@
 from __future__ import annotations
 
 import pickle
-import warnings
-from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
 from pathlib import Path
 
 import pytest
+import torch
 
-RELEASES = sorted(file.parent for file in Path(__file__).parent.glob("*/objects.pickle"))
+from tests.released.history import COMMITS
+
+HERE = Path(__file__).parent
 
 
-def check_objects(release: Path) -> int:
-    import torch
-
-    warnings.simplefilter("ignore", FutureWarning)
-    objects = pickle.loads((release / "objects.pickle").read_bytes())
+@pytest.mark.parametrize("commit", COMMITS)
+def test_pickled_objects_compute_what_they_did(commit: str) -> None:
+    """If a name or an attribute is missing, add it to `hierfl.migrate`."""
+    objects = pickle.loads((HERE / commit / "objects.pickle").read_bytes())
+    assert objects
     for name, (stored, use, expected) in objects.items():
+        # A configuration is written with today's name of this key.
+        expression = use.replace("'most_examples' in", "'max_examples' in")
         close = [pytest.approx(x, 1e-4, 1e-5) if isinstance(x, float) else x for x in expected]
         for candidate in (stored, pickle.loads(pickle.dumps(stored))):
-            found = eval(use, {"torch": torch, "it": candidate})
-            assert found == close, (release.name, name, found)
-    return len(objects)
-
-
-@pytest.mark.medium
-def test_pickled_objects_compute_what_they_did() -> None:
-    """If an attribute is missing, add it to `hierfl.compat.pickles`.
-
-    In a new process: a former name warns only once, and other tests expect that warning.
-    """
-    with ProcessPoolExecutor(1, get_context("spawn")) as process:
-        assert min(process.map(check_objects, RELEASES)) > 0
+            assert eval(expression, {"torch": torch, "it": candidate}) == close, name

@@ -18,6 +18,7 @@ from hierfl.learning.data.samples import (
     SampleSet,
     replace_sample_parts,
 )
+from hierfl.migrate.pickles import migrate_standardizing_model
 
 
 @dataclass(frozen=True)
@@ -93,6 +94,10 @@ class StandardizingModel(nn.Module):
         self.std: torch.Tensor
         self.register_buffer("mean", standard.mean)
         self.register_buffer("std", standard.std)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)  # type: ignore[no-untyped-call]
+        migrate_standardizing_model(self)
 
     def forward(self, inputs: torch.Tensor) -> Any:
         """Return the model's outputs for raw, unstandardized inputs [k, ...]."""

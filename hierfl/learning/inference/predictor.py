@@ -42,6 +42,7 @@ from hierfl.learning.training.tasks import (
     guard_inherited_method,
     has_own_method,
 )
+from hierfl.migrate.pickles import migrate_predictor
 from hierfl.numerics.buffers import Array
 from hierfl.tables.columns import TableColumns
 
@@ -67,6 +68,10 @@ class TorchPredictor(BasePredictor):
         self._task = task
         self.score_function: ScoreFunction = task.scores
         self._config = config
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        migrate_predictor(self)
 
     @property
     def image_mode(self) -> str:

@@ -12,6 +12,7 @@ import numpy as np
 from torch import nn
 
 from hierfl.config import Config, load_config
+from hierfl.config.stored_config import read_run_release
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, PayloadError
 from hierfl.file_names import RunFiles
@@ -40,6 +41,7 @@ from hierfl.learning.training.tasks import (
     has_own_method,
     make_task,
 )
+from hierfl.migrate.task_code import refuse_renamed_overrides
 from hierfl.numerics.buffers import Array
 from hierfl.quoting import quote_shell_path
 from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY
@@ -253,7 +255,8 @@ def load_chosen_model(choice: ModelChoice, needs_scaling: bool = True) -> SavedM
         config, facts = read_model_folder(folder)
         if needs_scaling:
             warn_of_missing_scaling(folder, config)
-        return SavedModel(folder, config, make_task(config, facts), facts, device=choice.device)
+        task = _make_stored_task(folder, config, facts)
+        return SavedModel(folder, config, task, facts, device=choice.device)
     config = load_config(folder / RunFiles.CONFIG)
     if config.app is not None or not (folder / choice.file).is_file():
         raise _make_no_model_error(folder, config)
@@ -265,7 +268,14 @@ def load_chosen_model(choice: ModelChoice, needs_scaling: bool = True) -> SavedM
         raise ConfigError("RUN", f"{folder / RunFiles.FACTS}: {error}") from error
     if needs_scaling:
         warn_of_missing_scaling(folder, config)
-    return SavedModel(folder, config, make_task(config, facts), facts, choice.file, choice.device)
+    task = _make_stored_task(folder, config, facts)
+    return SavedModel(folder, config, task, facts, choice.file, choice.device)
+
+
+def _make_stored_task(folder: Path, config: Config, facts: Facts) -> Task:
+    task = make_task(config, facts)
+    refuse_renamed_overrides(type(task), read_run_release(folder), str(folder))
+    return task
 
 
 def list_data_devices(run: SavedModel) -> list[str]:

@@ -35,6 +35,7 @@ from hierfl.learning.runtime.user_code import (
     import_user_object,
     is_user_reference,
 )
+from hierfl.migrate.pickles import migrate_model_with_encoder
 
 
 def load_encoder(name: str) -> PretrainedEncoder:
@@ -152,6 +153,10 @@ class ModelWithEncoder(nn.Module):
             self.example_inputs["columns"] = torch.zeros(2, len(others), dtype=torch.float64)
             self.input_description += f"; columns: {', '.join(others)}"
         self._column_order = [*map([*vectors, *others].index, facts.columns)]
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)  # type: ignore[no-untyped-call]
+        migrate_model_with_encoder(self)
 
     def forward(self, *inputs: torch.Tensor) -> Any:
         """Return the model's outputs for inputs that have the form of `example_inputs`."""

@@ -8,13 +8,14 @@ can be tiny beside the deviation of the whole series.
 from __future__ import annotations
 
 from itertools import product
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
 from hierfl.learning.data.types import ForecastLayout, ModelShapes
 from hierfl.learning.models.head import WideAndDeepHead
+from hierfl.migrate.pickles import migrate_forecaster
 
 PENALTY_SAMPLES = 20.0
 """A weight of 1 must save the loss of so many samples. Without that, a random walk is forecast
@@ -86,10 +87,6 @@ class Forecaster(nn.Module):
         nonnegative: whether negative forecasts become 0.
     """
 
-    # Models that 0.4.0 has pickled lack these attributes.
-    _min_step = 0.0
-    _is_nonnegative = False
-
     def __init__(
         self,
         window: int,
@@ -108,6 +105,10 @@ class Forecaster(nn.Module):
         self.levels = BoundedLevels(columns)
         self.step_sizes = BoundedLevels(len(layout.targets), weight=0.5, bias=1.0)
         self.head = WideAndDeepHead(len(self.list_features()), len(layout.targets), hidden)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)  # type: ignore[no-untyped-call]
+        migrate_forecaster(self)
 
     def list_features(self) -> list[ForecastFeature]:
         """Return the inputs of the head, in their order."""

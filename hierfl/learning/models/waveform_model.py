@@ -19,6 +19,7 @@ from hierfl.learning.data.log_mel import (
     make_mel_filters,
 )
 from hierfl.learning.data.sound_pieces import PiecePreparation
+from hierfl.migrate.pickles import migrate_waveform_model
 
 
 class WaveformModel(nn.Module):
@@ -55,6 +56,10 @@ class WaveformModel(nn.Module):
         self.filters: torch.Tensor
         self.register_buffer("kernels", torch.from_numpy(kernels).float()[:, None])
         self.register_buffer("filters", torch.from_numpy(np.concatenate([filters] * 2)).float())
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)  # type: ignore[no-untyped-call]
+        migrate_waveform_model(self, Sound)
 
     def forward(self, waveforms: torch.Tensor) -> Any:
         """Return the outputs for one channel of sound from -1 to 1, float32 [k, samples]."""

@@ -1,0 +1,1 @@
+"""The modules of `hierfl.api` that only stored data name."""

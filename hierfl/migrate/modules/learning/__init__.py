@@ -1,0 +1,1 @@
+"""The modules of `hierfl.learning` that only stored data name."""

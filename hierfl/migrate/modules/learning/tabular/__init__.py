@@ -1,0 +1,1 @@
+"""The modules of `hierfl.learning.tabular` that only stored data name."""

@@ -1,0 +1,5 @@
+"""The module `hierfl.learning.tasks` of stored pickles and stored code."""
+
+from hierfl.migrate.module_names import add_stored_names
+
+add_stored_names(__name__)

@@ -1,0 +1,1 @@
+"""The modules of `hierfl.protocol` that only stored data name."""
