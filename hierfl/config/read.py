@@ -19,7 +19,7 @@ from hierfl.config.paths import register_config_folder, resolve_config_paths
 from hierfl.config.schema import Config
 from hierfl.config.stored_config import locate_last_description
 from hierfl.config.yaml_dialect import TopologyLoader, simplify_yaml_error, suggest_yaml_fix
-from hierfl.encoding import detect_encoding
+from hierfl.encoding import detect_unicode_encoding
 from hierfl.errors import ConfigError
 from hierfl.migrate.run_config import migrate_config
 from hierfl.redaction import SECRET_KEYS, hide_option_secrets, hide_url_details, hide_value_secrets
@@ -149,7 +149,7 @@ def read_yaml_mapping(path: Path, minimal_example: str) -> dict[str, Any]:
     """
     try:
         data = path.read_bytes()  # once: it can be a pipe
-        text = data.decode(detect_encoding(data))
+        text = data.decode(detect_unicode_encoding(data))
     except FileNotFoundError:
         raise ConfigError(str(path), "there is no such file") from None
     except UnicodeDecodeError as error:

@@ -80,20 +80,6 @@ READ_BLOCK_CHARS = 1 << 16
 BLOCK_COLUMNS = 128
 
 _UNDECODED_BYTE_PATTERN = re.compile("[\0\udc80-\udcff]")
-_COMMON_LATIN_LETTERS = {
-    0xDC00 + byte: bytes([byte]).decode("1252")
-    for byte in (0x80, *range(0xA0, 0x100))
-    if len({bytes([byte]).decode(page, "replace") for page in ("1250", "1252", "1254")}) == 1
-}
-_WINDOWS_LATIN_PATTERN = re.compile(
-    "(?:(?<![\udc80-\udcff])[{0}]|(?<=[a-z])(?:(?=[\udcdf-\udcff])[{0}]){{2}})"
-    "(?![\udc80-\udcff])".format("".join(map(chr, _COMMON_LATIN_LETTERS)))
-)
-"""Matches undecoded bytes that are the same letter in all Latin Windows code pages.
-
-Only single bytes match, or two lowercase letters after another letter, as in Größe: longer runs can
-be Chinese.
-"""
 
 _DECIMAL_SWAP_TABLES = {".": {}, ",": str.maketrans(".,", ",."), None: str.maketrans(".\1", "\1.")}
 """For each decimal sign, a translation after which NumPy reads only numbers with that sign.
@@ -200,7 +186,6 @@ class CsvFile:
         else:
             lines = self._take_sample(lines)
         self._has_long_sample = sum(map(len, lines)) > SAMPLE_CHARS
-        lines = self._decode_windows_letters(lines)
         try:
             dialect = self._find_dialect(lines, similar_file)
         except csv.Error:
@@ -419,7 +404,6 @@ class CsvFile:
     ) -> CsvRowBlock:
         """Parse lines that begin at line number `first` into rows; see `read_blocks`."""
         positions = self.locate_columns(columns.names)
-        lines = self._decode_windows_letters(lines)
         text_columns = {*chain(*texts), *(positions[place] for place in columns.encoders)}
         text_columns.discard(ABSENT_COLUMN)
         numeric_columns = {*positions} - text_columns - {ABSENT_COLUMN}
@@ -469,7 +453,7 @@ class CsvFile:
             self._header_records,
             self._missing_texts,
         )
-        chunks = (self._decode_windows_letters(lines) for _, lines in self._iter_line_chunks())
+        chunks = (lines for _, lines in self._iter_line_chunks())
         return finder.find_lines(chain.from_iterable(chunks))
 
     def _count_needed_cells(self, used: int) -> int:
@@ -488,7 +472,7 @@ class CsvFile:
         wanted = (*(settings.target or ()), *(settings.features or ()))
         wanted = tuple(name for name in wanted if name not in (settings.optional or ()))
         if source.names is not None:
-            names = tuple(map(normalize_nfc, self._decode_windows_letters(source.names)))
+            names = tuple(map(normalize_nfc, source.names))
             return CsvDialect(source.separator or ",", names, 0, len(names))
         if known := similar_file and similar_file._reuse_dialect(lines):
             return known
@@ -579,10 +563,7 @@ class CsvFile:
                 first += len(lines)
 
     def _iter_record_chunks(self) -> Iterator[list[CsvRecord]]:
-        return (
-            self._parse_full_records(self._decode_windows_letters(lines), first)
-            for first, lines in self._iter_line_chunks()
-        )
+        return (self._parse_full_records(lines, first) for first, lines in self._iter_line_chunks())
 
     def _parse_without_headers(self, lines: Sequence[str], first: int) -> list[CsvRecord]:
         """Parse lines into records, skipping the headers that concatenated files repeat."""
@@ -622,18 +603,6 @@ class CsvFile:
 
     def _blank_missing_values(self, cells: Sequence[str]) -> Sequence[str]:
         return [*map(self._missing_texts.get, cells, cells)] if self._missing_texts else cells
-
-    def _decode_windows_letters(self, lines: Sequence[str]) -> Sequence[str]:
-        """Return lines with letters in place of bytes of Western Windows encodings."""
-        if (text := "".join(lines)).isascii() or not _WINDOWS_LATIN_PATTERN.search(text):
-            return lines
-        warn_once_per_folder(self.path, "the encoding is Windows-1252")
-        return [
-            _WINDOWS_LATIN_PATTERN.sub(
-                lambda found: found[0].translate(_COMMON_LATIN_LETTERS), line
-            )
-            for line in lines
-        ]
 
     def _check_text(self, cells: Sequence[str], lines: Sequence[int]) -> None:
         if _UNDECODED_BYTE_PATTERN.search("".join(cells)):

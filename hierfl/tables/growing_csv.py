@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import io
 import logging
 import re
@@ -15,7 +14,7 @@ from hierfl.tables.columns import TableColumns
 from hierfl.tables.csv_file import ColumnGroups, CsvFile, CsvRowBlock
 from hierfl.tables.dialect import is_data_cell
 from hierfl.tables.lines import check_length
-from hierfl.tables.table_source import choose_encoding
+from hierfl.tables.table_source import TableDecoder
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +54,8 @@ class GrowingCsvReader:
         self._settings = settings
         self._select_columns = select_columns
         self._file: CsvFile | None = None
+        self._decoder = TableDecoder(path, settings)
+        self._newlines = io.IncrementalNewlineDecoder(None, translate=True)
         self._pending_text = ""
         self._next_line = 1
         self.bytes_fed = 0
@@ -70,12 +71,9 @@ class GrowingCsvReader:
         Raises:
             DataError: if the file is no table with these columns, or a line is beyond the limit.
         """
-        if not self.bytes_fed:
-            encoding, errors = choose_encoding(self._settings, data)
-            decoder = codecs.getincrementaldecoder(encoding)(errors)
-            self._decoder = io.IncrementalNewlineDecoder(decoder, translate=True)
         self.bytes_fed += len(data)
-        self._pending_text += self._decoder.decode(data, last)
+        self._pending_text += self._newlines.decode(self._decoder.decode(data, last), last)
+        self._decoder.warn_of_windows_text()
         *lines, rest = self._pending_text.split("\n")
         for number, line in enumerate([*lines, rest], self._next_line):
             check_length(line, self._path, number)

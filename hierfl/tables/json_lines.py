@@ -16,10 +16,10 @@ from hierfl.tables.csv_file import warn_once_per_folder
 from hierfl.tables.dialect import INVISIBLE_CHARS
 from hierfl.tables.lines import LineReader
 from hierfl.tables.table_source import (
+    TableDecoder,
     TableSource,
     TextSource,
     UnreadableTableError,
-    choose_encoding,
     format_csv_rows,
     open_generated_text,
     remove_line_breaks,
@@ -49,7 +49,7 @@ def is_json_lines(path: Path, start: bytes, settings: Csv) -> bool:
     """Return whether a file has a suffix of JSON Lines, or half its first lines begin with `{"`."""
     if get_format_suffix(path) in JSON_LINES_SUFFIXES:
         return True
-    text = start[:PROBE_BYTES].decode(*choose_encoding(settings, start))
+    text = TableDecoder(path, settings).decode(start[:PROBE_BYTES], final=True)
     lines = [line for raw in text.splitlines() if (line := raw.strip(INVISIBLE_CHARS))]
     objects = sum(1 for line in lines if _OBJECT_START_PATTERN.match(line))
     return objects > 0 and 2 * objects >= len(lines)

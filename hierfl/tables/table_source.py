@@ -5,20 +5,26 @@ Every container is turned into lines of CSV, so that the same rules apply to all
 
 from __future__ import annotations
 
+import codecs
 import csv
 import gzip
 import io
+import logging
 import re
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterable
+from functools import cache
 from pathlib import Path
 from typing import IO, Any, TextIO, cast
 
 from hierfl.config.data_section import Csv
-from hierfl.encoding import detect_encoding
+from hierfl.encoding import UTF_8, DetectingDecoder
 from hierfl.errors import DataError
 from hierfl.limits import MAX_GZIP_RATIO, MIN_LIMITED_GZIP_BYTES
+from hierfl.quoting import escape_unprintable
+
+log = logging.getLogger(__name__)
 
 GZIP_SIGNATURE = b"\x1f\x8b"
 
@@ -26,6 +32,10 @@ SIGNATURE_BYTES = 64
 """The number of bytes at the start of a file that show whether it is text."""
 
 _UNPACK_BYTES = 1 << 20
+
+_DECODE_BYTES = 1 << 16
+
+_ENCODING_KEY = "data.dataset.csv.encoding"
 
 _PANDAS_CONVERSION_HINT = "Save it as CSV: pandas.read_{}(FILE).to_csv(NEW_FILE, index=False)."
 _OTHER_FORMATS = (
@@ -80,10 +90,50 @@ class TableSource(ABC):
         return f"line {line}"
 
 
-def choose_encoding(settings: Csv, start: bytes) -> tuple[str, str]:
-    """Return the `encoding` and `errors` arguments of `open`, given a file's first bytes."""
-    encoding = settings.encoding or detect_encoding(start)
-    return encoding, "surrogateescape" if encoding == "utf-8-sig" else "replace"
+class TableDecoder:
+    """Decodes the bytes of one file, by the key `encoding` or else by detection.
+
+    Args:
+        path: the file, for messages.
+        settings: the settings of the reader.
+    """
+
+    def __init__(self, path: Path, settings: Csv) -> None:
+        self._path = path
+        self._encoding = settings.encoding
+        self._decoder: codecs.IncrementalDecoder = DetectingDecoder()
+        if self._encoding == UTF_8:
+            self._decoder = codecs.getincrementaldecoder(UTF_8)("surrogateescape")
+        elif self._encoding is not None:
+            self._decoder = codecs.getincrementaldecoder(self._encoding)("replace")
+
+    def decode(self, data: bytes, final: bool = False) -> str:
+        """Return the text that the next bytes complete; `final` says that no more follow.
+
+        Raises:
+            UnreadableTableError: if the key names an encoding whose byte order mark is missing.
+        """
+        try:
+            return self._decoder.decode(data, final)
+        except UnicodeError:
+            raise UnreadableTableError(
+                f"{self._path}: it is not {self._encoding} text",
+                f"Correct {_ENCODING_KEY}, or remove that key.",
+            ) from None
+
+    def warn_of_windows_text(self) -> None:
+        """Log a warning, once for each folder, if cp1252 has been detected."""
+        if isinstance(self._decoder, DetectingDecoder) and self._decoder.has_windows_text:
+            _warn_of_windows_folder(self._path.parent)
+
+
+@cache
+def _warn_of_windows_folder(folder: Path) -> None:
+    log.warning(
+        "%s: text that is not UTF-8 is read as Windows-1252; if that is wrong, set %s",
+        escape_unprintable(str(folder)),
+        _ENCODING_KEY,
+    )
 
 
 class TextSource(TableSource):
@@ -103,7 +153,7 @@ class TextSource(TableSource):
         for signature, description, hint in _OTHER_FORMATS:
             if re.match(signature, start):
                 raise UnreadableTableError(f"{self.path}: it is {description}", hint)
-        return io.TextIOWrapper(self._open_bytes(), *choose_encoding(self._settings, start))
+        return open_generated_text(self._decode_pieces())
 
     def read_start(self, size: int) -> bytes:
         """Return the first `size` bytes of the text; b"" if an archive is damaged there."""
@@ -136,6 +186,15 @@ class TextSource(TableSource):
             ) from None
         except (zlib.error, gzip.BadGzipFile) as error:
             raise UnreadableTableError(f"{self.path}: the archive is damaged ({error})") from None
+
+    def _decode_pieces(self) -> Generator[str]:
+        decoder = TableDecoder(self.path, self._settings)
+        with self._open_bytes() as stream:
+            while data := stream.read(_DECODE_BYTES):
+                text = decoder.decode(data)
+                decoder.warn_of_windows_text()
+                yield text
+        yield decoder.decode(b"", final=True)
 
     def _open_bytes(self) -> IO[bytes]:
         with self.path.open("rb") as stream:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unicodedata import normalize
 
-from hierfl.encoding import detect_encoding
+from hierfl.encoding import UTF_8, detect_unicode_encoding
 from hierfl.errors import ConfigError, LinkError
 
 REVOCATION_FILE_NAME = "revoked"
@@ -104,7 +104,8 @@ class RevocationList:
             raise LinkError(
                 f"{self.file}, the list of revoked certificates: {error.strerror}"
             ) from None
-        text = data.decode(detect_encoding(data), "replace")  # names have no accents, comments may
+        # Only comments can have accents, so bytes that cannot be decoded do no harm.
+        text = data.decode(detect_unicode_encoding(data), "replace")
         revoked = _parse_revocations(text, self.nodes, self.complete, self.min_digits)
         if isinstance(revoked, str):
             raise LinkError(
@@ -260,19 +261,19 @@ def append_revocation(file: Path, serial: int, name: str) -> None:
     data = file.read_bytes() if file.exists() else b""
     # The line must have the file's encoding: in a list that PowerShell has saved as UTF-16, a line
     # of UTF-8 would revoke nobody.
-    encoding = detect_encoding(data)
+    encoding = detect_unicode_encoding(data)
     try:  # in UTF-16 and UTF-32, a stray byte would shift all that follows
-        text = data.decode(encoding, "replace" if encoding == "utf-8-sig" else "strict")
+        text = data.decode(encoding, "replace" if encoding == UTF_8 else "strict")
     except UnicodeDecodeError:
         problem = "its last lines have another encoding than its first"
         raise ConfigError(str(file), problem, "Write them again, and save it as UTF-8.") from None
     addition = f"{format_serial(serial)}  # {name}\n"
     if text and not text.endswith("\n"):  # an editor may have left the last line open
         addition = "\n" + addition
-    if encoding == "utf-8-sig":
+    if encoding == UTF_8:
         encoding = "utf-8"
-    elif encoding in ("utf-16", "utf-32"):  # keep the byte order of the file's mark
-        encoding += "-le" if data.startswith(b"\xff") else "-be"
+    elif encoding in ("utf_16", "utf_32"):  # keep the byte order of the file's mark
+        encoding += "_le" if data.startswith(b"\xff") else "_be"
     with file.open("a", encoding=encoding) as stream:
         stream.write(addition)
 

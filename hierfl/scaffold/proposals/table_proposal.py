@@ -61,7 +61,7 @@ from hierfl.tables.table_files import (
     open_table,
     open_tables,
 )
-from hierfl.tables.table_source import TextSource, choose_encoding
+from hierfl.tables.table_source import TableDecoder, TextSource
 from hierfl.units import join_names
 
 MAX_NUMBERED_CLASSES = 20
@@ -105,7 +105,7 @@ def has_table_text(file: Path, allows_words: bool) -> bool:
         return False
     if is_json_lines(file, start, Csv()):
         return True
-    text = start.decode(choose_encoding(Csv(), start)[0], "replace")
+    text = TableDecoder(file, Csv()).decode(start, final=True)
     if get_format_suffix(file) == ".json" or len(re.findall("[\1-\7]", text)) > len(text) / 100:
         return False
     rows = [row for line in text.splitlines() if (row := re.findall(r'[^\s,;|"]+', line))]

@@ -15,7 +15,7 @@ import torch
 
 from hierfl.config.data_section import TextFiles
 from hierfl.datastats.name_matching import normalize_nfc
-from hierfl.encoding import detect_encoding
+from hierfl.encoding import UTF_8, detect_unicode_encoding
 from hierfl.errors import DataError
 from hierfl.learning.data.readers.array_samples import ArrayFileSamples, FileArray
 from hierfl.learning.data.readers.base import (
@@ -39,7 +39,7 @@ MAX_DIGIT_SHARE = 0.15
 """The share of digits in a text above which `hierfl init` asks whether it has readings."""
 
 _ENCODING_PROBE_BYTES = 1 << 16
-"""The number of bytes at the start of a file from which its encoding is detected."""
+"""The number of bytes at the start of a file that show whether it is text in UTF-8."""
 
 
 class TextReader(Reader):
@@ -113,7 +113,7 @@ def _read_utf8_bytes(file: Path) -> FileArray:
     """
     with file.open("rb") as stream:
         start = stream.read(_ENCODING_PROBE_BYTES)
-    if (encoding := detect_encoding(start)) != "utf-8-sig":
+    if (encoding := detect_unicode_encoding(start)) != UTF_8:
         return np.frombuffer(file.read_bytes().decode(encoding).encode(), np.uint8)
     try:
         codecs.getincrementaldecoder("utf-8")().decode(start)
@@ -165,7 +165,7 @@ def read_nonempty_lines(file: Path) -> list[str]:
     """
     try:
         with file.open("rb") as stream:
-            encoding = detect_encoding(stream.read(4))
+            encoding = detect_unicode_encoding(stream.read(4))
         with file.open(encoding=encoding) as text, report_memory_error(file):
             return [*strip_blank_lines(LineReader(text, file))]
     except UnicodeDecodeError:
