@@ -1,16 +1,17 @@
 """Decodes sound files block by block, into one channel of numbers from -1 to 1.
 
-WAV files of integers or floats need no package. Python's `wave` cannot serve here: it reads no
-floats, and in 3.11 no files with more than 16 bits as most programs write them. All other formats
-are left to soundfile.
+soundfile decodes all formats. But it reads a WAV or Opus file that is cut off without a complaint,
+and finds no sound in a WAV file whose recorder has lost power. So this module compares the size of
+a file with what its headers state.
 """
 
 from __future__ import annotations
 
+import io
 import os
 import struct
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -18,7 +19,7 @@ from typing import Any, BinaryIO
 import numpy as np
 import numpy.typing as npt
 
-from hierfl.errors import DataError, format_pip_command
+from hierfl.errors import DataError
 from hierfl.limits import MAX_CLIP_HOURS, MAX_SAMPLE_RATE, MIN_SAMPLE_RATE
 
 SOUND_SUFFIXES = (".wav", ".flac", ".ogg")
@@ -29,12 +30,8 @@ Waveform = npt.NDArray[np.float64]
 _BLOCK_VALUES = 1 << 18
 """The number of samples, of all channels together, that are decoded at a time."""
 
-_PCM_TAG = 1
-_FLOAT_TAG = 3
-_EXTENSIBLE_TAG = 0xFFFE
-
-_SAMPLE_WIDTHS = {_PCM_TAG: (1, 2, 3, 4), _FLOAT_TAG: (4, 8)}
-"""The bytes of a sample in the WAV formats that this module decodes itself."""
+_INTEGER_TAGS = (1, 0xFFFE)
+"""The formats of a WAV file that have integers: PCM, and the extensible format."""
 
 _MIN_PLACEHOLDER_SIZE = 0x7FFF0000
 """Programs that write to a pipe cannot know the size of the sound, and state about 2 or 4 GB."""
@@ -85,14 +82,25 @@ class SoundStream:
         return self.length / self.rate
 
 
-@dataclass(frozen=True)
-class _WavFormat:
-    """How a WAV file stores its samples; `width` is the bytes of one sample of one channel."""
+class _CorrectedFile(io.FileIO):
+    """A file in which some bytes are read as others, while the file itself does not change.
 
-    tag: int
-    channels: int
-    rate: int
-    width: int
+    Args:
+        file: the file.
+        corrections: the bytes that are read, by their position in the file.
+    """
+
+    def __init__(self, file: Path, corrections: dict[int, int]) -> None:
+        super().__init__(file)
+        self._corrections = corrections
+
+    def readinto(self, buffer: Any) -> int:
+        start = self.tell()
+        count = super().readinto(buffer) or 0
+        for position, byte in self._corrections.items():
+            if start <= position < start + count:
+                memoryview(buffer)[position - start] = byte
+        return count
 
 
 @contextmanager
@@ -102,7 +110,6 @@ def open_sound(file: Path) -> Iterator[SoundStream]:
     Raises:
         UnreadableSoundError: if the file is damaged, empty or beyond a limit; also while its blocks
             are read.
-        DataError: if the format needs soundfile, and that is not installed.
     """
     try:
         with file.open("rb") as stream:
@@ -110,12 +117,12 @@ def open_sound(file: Path) -> Iterator[SoundStream]:
             if not start:
                 raise UnreadableSoundError(file, "the file is empty")
             is_wav = start[:4] in _WAV_BYTE_ORDERS and start[8:] == b"WAVE"
-            if is_wav and (sound := _open_wav(file, stream, start)):
-                yield _check_sound(file, sound)
-                return
             if not is_wav and not start.startswith((b"fLaC", b"OggS", b"ID3")):
                 raise UnreadableSoundError(file, "it is no WAV, FLAC or OGG file")
-            with _open_with_soundfile(file) as sound:
+            corrections = {}
+            if is_wav:
+                corrections = _check_wav_header(file, stream, start)
+            with _open_with_soundfile(file, corrections) as sound:
                 if start.startswith(b"OggS") and not _has_last_ogg_page(stream):
                     raise UnreadableSoundError(file, "it is cut off")
                 yield _check_sound(file, sound)
@@ -169,12 +176,18 @@ def _has_last_ogg_page(stream: BinaryIO) -> bool:
     return is_complete
 
 
-def _open_wav(file: Path, stream: BinaryIO, first_bytes: bytes) -> SoundStream | None:
-    """Read a WAV file's chunks up to its samples; return None if decoding needs soundfile."""
+def _check_wav_header(file: Path, stream: BinaryIO, first_bytes: bytes) -> dict[int, int]:
+    """Check that a WAV file has all the sound that its header states.
+
+    Returns:
+        The bytes that soundfile needs in place of the header's, by their position in the file:
+        the true size of the sound, and the true size of a sample. Most files need none.
+    """
     order = _WAV_BYTE_ORDERS[first_bytes[:4]]
     (riff_size,) = struct.unpack_from(f"{order}I", first_bytes, 4)
-    rf64_size = None  # RF64 states the size of the sound in a chunk of its own (EBU Tech 3306)
-    wav_format = None
+    rf64_position = 0  # RF64 states the size of the sound in a chunk of its own (EBU Tech 3306)
+    rf64_size = 0
+    corrections: dict[int, int] = {}
     for _ in range(_MAX_CHUNKS):
         header = stream.read(8)
         if len(header) < 8:
@@ -182,79 +195,51 @@ def _open_wav(file: Path, stream: BinaryIO, first_bytes: bytes) -> SoundStream |
         name, size = struct.unpack(f"{order}4sI", header)
         start = stream.tell()
         if name == b"ds64":
+            rf64_position = start + 8
             rf64_size = int.from_bytes(stream.read(16)[8:], "little")
-        elif name == b"fmt ":
-            wav_format = _parse_wav_format(file, stream.read(min(size, 40)), order)
-        elif name == b"data" and wav_format is not None:
+        elif name == b"fmt " and len(chunk := stream.read(16)) == 16:
+            tag, channels, _, _, frame_bytes, bits = struct.unpack(f"{order}HHIIHH", chunk)
+            if not channels:
+                break
+            # arecord states 24 bits for samples of 4 bytes, which soundfile can decode as noise.
+            if tag in _INTEGER_TAGS and bits < (stored_bits := 8 * frame_bytes // channels) <= 32:
+                corrections.update(enumerate(struct.pack(f"{order}H", stored_bits), start + 14))
+        elif name == b"data":
             available = os.fstat(stream.fileno()).st_size - start
             # A recorder that loses power leaves the sizes of its first header: no samples.
             is_unfinished = size == 0 and riff_size <= start
-            if rf64_size and rf64_size < _MIN_RF64_PLACEHOLDER_SIZE:
+            if 0 < rf64_size < _MIN_RF64_PLACEHOLDER_SIZE:
                 size = rf64_size
             elif is_unfinished or size >= max(_MIN_PLACEHOLDER_SIZE, available):
+                if rf64_position:
+                    corrections.update(enumerate(struct.pack("<Q", available), rf64_position))
+                else:
+                    true_size = struct.pack(f"{order}I", min(available, 0xFFFFFFFF))
+                    corrections.update(enumerate(true_size, start - 4))
                 size = available
             if size > available:
                 raise UnreadableSoundError(
                     file, f"it is cut off: it has {available:,} of {size:,} bytes of sound"
                 )
-            # Only now, because soundfile reads a file that is cut off without a complaint.
-            if order == ">" or wav_format.width not in _SAMPLE_WIDTHS.get(wav_format.tag, ()):
-                return None
-            length = size // (wav_format.width * wav_format.channels)
-            blocks = _iter_wav_blocks(stream, wav_format, length)
-            return SoundStream(wav_format.rate, length, blocks)
+            return corrections
         stream.seek(start + size + size % 2)  # chunks begin at even positions
     raise UnreadableSoundError(file, "its header is damaged or cut off")
 
 
-def _parse_wav_format(file: Path, chunk: bytes, order: str) -> _WavFormat:
-    if len(chunk) < 16 or chunk[2:4] == bytes(2):
-        raise UnreadableSoundError(file, "its header is damaged or cut off")
-    tag, channels, rate, _, frame_bytes, _ = struct.unpack_from(f"{order}HHIIHH", chunk)
-    if tag == _EXTENSIBLE_TAG:
-        tag = int.from_bytes(chunk[24:26], "little")
-    return _WavFormat(tag, channels, rate, frame_bytes // channels)
-
-
-def _iter_wav_blocks(stream: BinaryIO, wav_format: _WavFormat, length: int) -> Iterator[Waveform]:
-    frame_bytes = wav_format.width * wav_format.channels
-    block_length = _BLOCK_VALUES // wav_format.channels
-    for start in range(0, length, block_length):
-        data = stream.read(min(block_length, length - start) * frame_bytes)
-        data = data[: len(data) - len(data) % frame_bytes]  # the file may have shrunk
-        yield _decode_wav_samples(data, wav_format).reshape(-1, wav_format.channels).mean(1)
-
-
-def _decode_wav_samples(data: bytes, wav_format: _WavFormat) -> Waveform:
-    width = wav_format.width
-    if wav_format.tag == _FLOAT_TAG:
-        return np.frombuffer(data, f"<f{width}").astype(np.float64)
-    if width == 1:  # only samples of one byte have no sign
-        return np.frombuffer(data, np.uint8).astype(np.float64) / 128 - 1
-    if width == 3:
-        widened = np.zeros((len(data) // 3, 4), np.uint8)
-        widened[:, 1:] = np.frombuffer(data, np.uint8).reshape(-1, 3)
-        data = widened.tobytes()
-        width = 4
-    return np.frombuffer(data, f"<i{width}").astype(np.float64) / (1 << (8 * width - 1))
-
-
 @contextmanager
-def _open_with_soundfile(file: Path) -> Iterator[SoundStream]:
-    try:
-        import soundfile
-    except (ImportError, OSError):  # OSError: its library libsndfile is missing
-        raise DataError(
-            f"{file}: FLAC, OGG and compressed WAV files need soundfile",
-            format_pip_command("hierfl[sound]"),
-        ) from None
+def _open_with_soundfile(file: Path, corrections: dict[int, int]) -> Iterator[SoundStream]:
+    import soundfile  # only here, so that nodes without sound do not load libsndfile
 
     def iter_blocks(sound: Any) -> Iterator[Waveform]:
         while len(block := sound.read(_BLOCK_VALUES // sound.channels, always_2d=True)):
             yield block.mean(1)
 
     try:
-        with soundfile.SoundFile(file) as sound:
+        with ExitStack() as stack:
+            source: Path | _CorrectedFile = file
+            if corrections:
+                source = stack.enter_context(_CorrectedFile(file, corrections))
+            sound = stack.enter_context(soundfile.SoundFile(source))
             yield SoundStream(sound.samplerate, sound.frames, iter_blocks(sound))
     except soundfile.LibsndfileError as error:
         reason = f"it cannot be decoded: {error.error_string.rstrip('.')}"

@@ -1,9 +1,8 @@
-"""The sound reader: decoding against soundfile, features against SciPy, bad clips, and `init`."""
+"""The sound reader: decoding, features against SciPy, bad clips, and `init`."""
 
 from __future__ import annotations
 
 import struct
-import sys
 import wave
 from pathlib import Path
 
@@ -54,25 +53,35 @@ def load(root, targets="classes", share=1.0, **settings):
     return SoundReader(Sound(**settings)).load(request)
 
 
-@pytest.mark.some(2)
-@pytest.mark.parametrize("container", ["WAV", "WAVEX"])
-@pytest.mark.parametrize("subtype", ["PCM_U8", "PCM_16", "PCM_24", "PCM_32", "FLOAT", "DOUBLE"])
-def test_wav_files_are_decoded_as_by_soundfile_without_it(
-    tmp_path, monkeypatch, container, subtype
-):
+@pytest.mark.parametrize(
+    ("width", "bits"), [(1, 8), (2, 12), (2, 16), (3, 24), (4, 24), (4, 32)], ids=str
+)
+def test_integers_are_scaled_by_their_stored_size(tmp_path, width, bits):
+    full_scale = 1 << (8 * width - 1)
+    values = np.random.default_rng(0).integers(-full_scale, full_scale, (90_001, 3))
+    stored = values + 128 * (width == 1)  # only samples of one byte have no sign
     file = tmp_path / "clip.wav"
-    soundfile.write(file, make_noise((90_001, 3)), 44100, subtype, format=container)
-    expected = soundfile.read(file)[0].mean(1)
-    monkeypatch.setitem(sys.modules, "soundfile", None)
+    with wave.open(str(file), "wb") as clip:
+        clip.setparams((3, width, 44100, 0, "NONE", ""))
+        clip.writeframes(stored.astype("<i8").reshape(-1, 1).view(np.uint8)[:, :width].tobytes())
+    file.write_bytes(change_header(34, "<H", bits)(bytearray(file.read_bytes())))
     rate, samples = decode(file)
     assert rate == 44100
-    np.testing.assert_array_equal(samples, expected)
+    np.testing.assert_array_equal(samples, (values / full_scale).mean(1))
+
+
+@pytest.mark.parametrize("container", ["WAV", "WAVEX"])
+@pytest.mark.parametrize(("subtype", "dtype"), [("FLOAT", np.float32), ("DOUBLE", np.float64)])
+def test_floats_are_read_as_they_are(tmp_path, container, subtype, dtype):
+    values = 4 * make_noise(1000).astype(dtype)
+    soundfile.write(tmp_path / "clip.wav", values, 8000, subtype, format=container)
+    np.testing.assert_array_equal(decode(tmp_path / "clip.wav")[1], values)
 
 
 @pytest.mark.parametrize(
     ("name", "subtype"), [("a.flac", "PCM_24"), ("a.ogg", "VORBIS"), ("a.wav", "ULAW")]
 )
-def test_compressed_files_need_the_extra(tmp_path, monkeypatch, name, subtype):
+def test_compressed_files_are_decoded(tmp_path, name, subtype):
     file = tmp_path / "yes" / name
     file.parent.mkdir()
     soundfile.write(file, make_noise((16000, 2)), 16000, subtype)
@@ -82,11 +91,6 @@ def test_compressed_files_need_the_extra(tmp_path, monkeypatch, name, subtype):
         file.write_bytes(whole[: len(whole) // 2])
         with pytest.raises(UnreadableSoundError):
             decode(file)
-        file.write_bytes(whole)
-    monkeypatch.setitem(sys.modules, "soundfile", None)
-    with pytest.raises(DataError, match="need soundfile") as error:
-        load(tmp_path)
-    assert "hierfl[sound]" in error.value.hint
 
 
 @pytest.mark.parametrize(("riff", "data"), [(36, 0), (0x7FFFF024, 0x7FFFF000), (2**32 - 1,) * 2])
@@ -125,7 +129,7 @@ def test_the_sample_rate_hardly_changes_the_features(rate):
 
 
 def test_an_exported_model_computes_the_same_features():
-    settings = Sound(seconds=0.5, max_frequency=5512, rules="0.3.0")
+    settings = Sound(seconds=0.5, max_frequency=5512, padding="zeros")
     model = WaveformModel(torch.nn.Identity(), settings)
     samples = make_noise(model.samples) * (np.arange(model.samples) < 3000)
     features = model(torch.from_numpy(samples).float()[None])[0]
@@ -136,7 +140,7 @@ def test_clips_are_padded_or_divided_and_have_their_folders_class(tmp_path):
     write_clip(tmp_path / "no" / "short.WAV", 0.01)
     long_clip = write_clip(tmp_path / "yes" / "long.wav", 2.5, seed=1)
     (tmp_path / "yes" / "notes.txt").write_text("no sound")
-    data = load(tmp_path, files="*/*", rules="0.3.0")
+    data = load(tmp_path, files="*/*", padding="zeros")
     inputs, targets = data.train.get_batch(slice(None))
     assert [data.labels[target] for target in targets] == ["no", "yes", "yes", "yes"]
     assert (inputs[0, 1:] == -90).all()
@@ -166,7 +170,8 @@ def change_header(offset, layout, value):
         (lambda content: b"<html>not found</html>", "no WAV"),
         (lambda content: b"OggS" + content, "cannot be decoded"),
         (change_header(22, "<H", 0), "header is damaged"),
-        (change_header(24, "<I", 4_000_000_000), "the limits are"),
+        (change_header(24, "<I", 2_000_000_000), "the limits are"),
+        (change_header(24, "<I", 4_000_000_000), "cannot be decoded"),
     ],
 )
 def test_a_bad_clip_costs_only_itself(tmp_path, caplog, damage, reason):
