@@ -92,7 +92,7 @@ ENCODER_PACKAGES = ("sentence-transformers", "timm", "transformers")
 """Packages whose versions can change the embeddings of `data.encoder`."""
 
 CLASS_ORDER_KEY = "(the order of the classes, which data.class_order: sorted makes equal)"
-"""A key of a model's fingerprint. It holds the remedy, since parents of any release show it."""
+"""A key of a model's fingerprint. It holds the remedy, since a parent shows differing keys."""
 
 
 def load_task_and_facts(config: Config) -> tuple[Task, Facts]:
@@ -219,11 +219,12 @@ def compute_model_fingerprint(config: Config, model: FlatModel, facts: Facts) ->
     standardized with them.
     """
     if config.data.is_own:
-        return model.fingerprint(facts.to_bytes())
+        # Neither part changes the inputs, and a node can lack a long profile.
+        return model.fingerprint(replace(facts, profile=None, numbering=None).to_bytes())
     names = facts.class_names
     if facts.numbering is None or facts.numbering.is_inferred or list(names) == sorted(names):
         return model.fingerprint()
-    # Devices up to release 0.7.0 sort these classes, and such edges do not tell the cloud's order.
+    # A node with `data.class_order: sorted` has the same tensors, but other class numbers.
     tensors = ConfigDigest.from_text(model.fingerprint())
     assert tensors is not None
     order = hashlib.sha256(repr(names).encode()).hexdigest()[:HASH_HEX_DIGITS]

@@ -36,7 +36,7 @@ def encode_classes(data: NodeData) -> bytes:
     if not data.shared_classes:
         return b""
     facts = require_facts(data)
-    return Facts(0, labels=facts.labels, numbering=facts.numbering).to_bytes(with_numbering=True)
+    return Facts(0, labels=facts.labels, numbering=facts.numbering).to_bytes()
 
 
 def adopt_classes(data: NodeData, classes: bytes, name: str = "") -> NodeData:

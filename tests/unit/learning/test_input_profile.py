@@ -150,9 +150,8 @@ def test_with_secure_sums_only_the_device_learns_of_its_unit(project: None) -> N
     assert "'air' at c is about 100 times larger" in warning
 
 
-def test_a_profile_travels_beside_the_summary_that_earlier_releases_read() -> None:
+def test_a_profile_travels_with_the_summary() -> None:
     facts = summarize(make_log(0))
-    assert facts.to_bytes() == replace(facts, profile=None).to_bytes()
     with (
         ThreadPoolExecutor() as pool,
         EnrolmentServer(ParentListener("127.0.0.1:0", ["a"])) as server,
@@ -254,7 +253,7 @@ def test_each_use_of_a_model_checks_its_data(
         assert "1000 times smaller" in caplog.text
 
     stored = json.loads(Path("run/facts.json").read_text())
-    del stored["profile"]  # as up to release 0.3.0
+    del stored["profile"]
     Path("run/facts.json").write_text(json.dumps(stored))
     caplog.clear()
     assert hierfl("predict", "run", "bad.csv").code == 0

@@ -77,7 +77,6 @@ def test_moments_are_those_of_the_known_values(merge):
     merged = Facts.from_bytes(merge(parts).to_bytes())
     scaler = StandardScaler().fit(np.concatenate([*tables.values()]))
     np.testing.assert_allclose([merged.mean, merged.deviation], [scaler.mean_, scaler.scale_])
-    assert b"missing" not in parts["a"].to_bytes()  # which earlier releases do not know
 
 
 @pytest.mark.parametrize("missing", [(3,), (0, 0)])
