@@ -1,4 +1,7 @@
-"""Reads times as hierfl 0.3.0 did, so that stored runs keep their windows and their split."""
+"""Reads times under `csv.rules: basic`, which knows fewer ways to write a time than `times`.
+
+Times decide the windows and the split, so a change here changes the samples of a run or a model.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ from hierfl.tables.time_cells import (
     DATETIME_PATTERN,
     MONTH_ABBREVIATIONS,
     count_days_since_epoch,
+    count_seconds_since_midnight,
 )
 
 _DAY_AND_MONTH_NAME_PATTERN = re.compile(
@@ -31,7 +35,7 @@ _DATE_FIELD_ORDERS = ((0, 1, 2), (2, 1, 0), (2, 0, 1))
 """Where year, month and day are: 2024-01-31, 31.01.2024 and 01/31/2024."""
 
 
-def parse_former_timestamps(cells: Sequence[str]) -> npt.NDArray[np.float64]:
+def parse_basic_timestamps(cells: Sequence[str]) -> npt.NDArray[np.float64]:
     """Return seconds since 1970, without regard to zones or unset clocks; NaN for other cells."""
     if cells and _ISO_DATE_PATTERN.fullmatch(cells[0]) and len({*map(len, cells)}) == 1:
         with suppress(ValueError):
@@ -68,11 +72,6 @@ def _parse_date_fields(cell: str) -> tuple[float, ...]:
         cell = f"{named[1]}-{1 + MONTH_ABBREVIATIONS.index(named[3].lower())}-{cell[named.end() :]}"
     if (match := DATETIME_PATTERN.fullmatch(cell)) is None:
         return 0, 0, 0, 0
-    first, _, second, third, hours, minutes, seconds_text, am_pm = match.groups("0")
-    hour = int(hours)
-    if am_pm != "0":  # "0" stands for a part that the text does not have
-        hour %= 12  # 12 AM is midnight, and 12 PM is noon
-        if am_pm in "pP":
-            hour += 12
-    clock = hour * 3600 + int(minutes) * 60 + float(seconds_text.replace(",", "."))
+    first, _, second, third, hours, minutes, seconds, am_pm = match.groups("0")
+    clock = count_seconds_since_midnight(hours, minutes, seconds, am_pm)
     return int(first), int(second), int(third), clock

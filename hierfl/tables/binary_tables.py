@@ -59,8 +59,7 @@ class ParquetSource(TableSource):
 
     Args:
         path: the file.
-        has_basic_rules: whether durations keep the file's unit; otherwise
-            they become seconds.
+        has_basic_rules: whether durations keep the file's unit; otherwise they become seconds.
 
     Raises:
         DataError: if pyarrow is not installed.
@@ -156,8 +155,8 @@ class ParquetSource(TableSource):
         if self._has_basic_rules:
             warn_once_per_folder(
                 self._path,
-                f"durations are read in {unit}, the unit of this file, as by hierfl 0.3.0; the "
-                "model fits only if it was trained with the same unit. New models use seconds",
+                f"durations are read in {unit}, the unit of this file, since csv.rules is basic; "
+                "the model fits only if it was trained with the same unit. full uses seconds",
             )
             return cells
         counts = cells.cast(self._arrow.int64()).cast(self._arrow.float64(), safe=False)

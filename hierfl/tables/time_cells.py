@@ -167,13 +167,22 @@ def _parse_clock(text: str) -> float | None:
     if (match := _CLOCK_PATTERN.fullmatch(text)) is None:
         return None
     hours, minutes, seconds, am_pm, sign, zone_hours, zone_minutes = match.groups("0")
+    offset = int(f"{sign}1") * (3600 * int(zone_hours) + 60 * int(zone_minutes))
+    return count_seconds_since_midnight(hours, minutes, seconds, am_pm) - offset
+
+
+def count_seconds_since_midnight(hours: str, minutes: str, seconds: str, am_pm: str) -> float:
+    """Return the seconds of a time of day, given its parts; "0" stands for a part that it lacks.
+
+    >>> [count_seconds_since_midnight("12", "0", "1,5", am_pm) for am_pm in ("0", "a", "P")]
+    [43201.5, 1.5, 43201.5]
+    """
     hour = int(hours)
-    if am_pm != "0":  # "0" stands for a part that the text does not have
+    if am_pm != "0":
         hour %= 12  # 12 AM is midnight, and 12 PM is noon
         if am_pm in "pP":
             hour += 12
-    offset = int(f"{sign}1") * (3600 * int(zone_hours) + 60 * int(zone_minutes))
-    return 3600 * hour + 60 * int(minutes) + float(seconds.replace(",", ".")) - offset
+    return 3600 * hour + 60 * int(minutes) + float(seconds.replace(",", "."))
 
 
 def add_century(years: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:

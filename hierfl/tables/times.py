@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hierfl.config.data_section import Csv
-from hierfl.tables.basic_times import parse_former_timestamps
+from hierfl.tables.basic_times import parse_basic_timestamps
 from hierfl.tables.time_cells import (
     COMPACT_DATE_PATTERN,
     add_century,
@@ -62,7 +62,7 @@ def parse_timestamps(
     """
     settings = settings or Csv()
     if settings.has_basic_rules and settings.long is None:
-        return parse_former_timestamps(cells)
+        return parse_basic_timestamps(cells)
     times = _parse_iso_times(cells)
     if times is None:
         times = parse_unix_times(cells)

@@ -150,7 +150,7 @@ class SoundPieces(WindowSamples):
         return subset
 
     def find_made_up(self, where: torch.Tensor | slice) -> torch.Tensor | None:
-        if not self._prepare.fills_padding:  # a stored run keeps its metrics
+        if not self._prepare.fills_padding:  # with `padding: zeros`, all frames are scored
             return None
         is_padding = torch.arange(self.length) > _find_last_recorded(self._get_marks(where))
         return is_padding[:, :, None].expand(-1, -1, len(self.rows.category_counts))

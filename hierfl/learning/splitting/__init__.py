@@ -6,5 +6,5 @@ recordings or blocks of time, with a gap between the two sides of the split.
 
 `arrangement` orders the samples, with `layout` for windows and `row_layout` for rows; `resemblance`
 measures how alike neighbours are. `groups` forms and draws groups, and `hold_out` makes the sides.
-`former` has the splits of earlier releases, which stored runs keep.
+`simple_splits` has the values `shuffled` and `stable` of `data.split`.
 """

@@ -1,7 +1,7 @@
-"""The splits of earlier releases, which stored runs keep.
+"""The values `shuffled` and `stable` of `data.split`, which leave no gap between the two sides.
 
-`shuffled` (up to 0.2.0) permutes all samples. `stable` (0.3.0) knows neither blocks nor whole
-series nor gaps: rows draw lots, and windows are recordings or forecasts.
+`shuffled` permutes all samples. `stable` knows neither blocks nor whole series: rows draw lots, and
+windows are recordings or forecasts.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ def warn_if_shuffled_anew(config: Config) -> None:
     """Warn if a run with `data.split: shuffled` continues another run."""
     if config.repeat is not None or config.start_from is not None:
         log.warning(
-            "data.split is shuffled, as up to hierfl 0.2.0: when the data grow, a run is "
-            "tested on samples that the last one has learnt. Set data.split: groups"
+            "data.split is shuffled: when the data grow, a run is tested on samples "
+            "that the last one has learnt. Set data.split: groups"
         )
 
 
-def split_off_validation(
+def split_as_shuffled(
     config: Config, node: Node, samples: SampleSet
 ) -> tuple[SampleSet, SampleSet | None]:
     """Split samples as `data.split: shuffled` does: by a permutation, or by time for windows.

@@ -33,10 +33,7 @@ def compute_baselines(
     sums = evaluation.baseline
     examples = float(evaluation.sums["examples"])
     if sums and ("examples" not in sums or sums["examples"][0] != examples):
-        record.notes.append(
-            "A baseline is left out, since some devices sent no counts for it. "
-            "Their nodes may run an earlier release."
-        )
+        record.notes.append("A baseline is left out, since some devices sent no counts for it.")
         sums = {}
     if isinstance(task, Regression):
         record.baselines += _compute_regression_baselines(task, evaluation, sums)
@@ -131,7 +128,7 @@ def _add_class_results(
     elif len(sums.get("confusion", ())) == classes * classes:
         confusion = sums["confusion"].reshape(classes, classes).astype(int).tolist()
     predictions = sums.get("predictions", np.zeros(0))
-    # Devices of release 0.3.0 do not count their predictions.
+    # A model with more outputs than classes can make predictions that no class counts.
     has_predictions = len(predictions) == classes and predictions.sum() == total
     record.classes = ClassCounts(
         names=names,

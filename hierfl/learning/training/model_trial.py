@@ -108,17 +108,17 @@ def find_missed_activation(task: Task, module: nn.Module, samples: SampleSet) ->
 def choose_classes(config: Config, task: Task, facts: Facts) -> Facts:
     """Return `settle_classes`, unless the user's model fits only the classes that have samples.
 
-    These then stay sorted, as up to release 0.7.0, which demanded such a model.
+    These classes then stay sorted, so that each has one of the model's outputs.
     """
     settled = settle_classes(config, facts)
     needed = settled.numbering.min_outputs if settled.numbering else 0
     seen = len(facts.class_names)
     if config.data.class_order or not 0 < seen < needed or not has_own_model(task):
         return settled
-    former = replace(facts, numbering=settled.numbering)
-    if _accepts_class(task, settled, needed - 1) or not _accepts_class(task, former, seen - 1):
+    seen_only = replace(facts, numbering=settled.numbering)
+    if _accepts_class(task, settled, needed - 1) or not _accepts_class(task, seen_only, seen - 1):
         return settled
-    return former
+    return seen_only
 
 
 def _accepts_class(task: Task, facts: Facts, number: int) -> bool:

@@ -119,8 +119,7 @@ def move_model_and_task(
 def try_moved_task(task: Task, trial: Callable[[], object]) -> None:
     """Try a task before a run; undo the task's move if the task works only with CPU tensors.
 
-    Earlier releases did not move tasks. A task that was written for those releases may add CPU
-    values to its own tensors, which fails once these tensors are on a GPU.
+    A task may add CPU values to its own tensors, which fails once these tensors are on a GPU.
 
     Args:
         task: the task, whether `move_model_and_task` has moved it or not.

@@ -44,8 +44,8 @@ from hierfl.learning.splitting.layout import (
     SeriesLayout,
 )
 from hierfl.learning.splitting.simple_splits import (
+    split_as_shuffled,
     split_as_stable,
-    split_off_validation,
     warn_if_shuffled_anew,
 )
 from hierfl.protocol.group_kinds import GroupKind
@@ -102,11 +102,11 @@ def split_node_samples(
     # A built-in data set never changes, so the shuffled split is stable, and has the exact share.
     is_builtin = config.data.dataset.name in BUILTIN_DATASET_FACTS
     if is_builtin and not is_user_reference(config.task):
-        return ValidationSplit(*split_off_validation(config, node, samples))
+        return ValidationSplit(*split_as_shuffled(config, node, samples))
     if config.data.split == "shuffled":
         warn_if_shuffled_anew(config)
         kind: GroupKind = "latest" if isinstance(samples, WindowSamples) else "samples"
-        return ValidationSplit(*split_off_validation(config, node, samples), kind=kind)
+        return ValidationSplit(*split_as_shuffled(config, node, samples), kind=kind)
 
     classes = _read_classes(samples, facts)
     identities, arranged = arrange_samples(config, source, samples, classes)

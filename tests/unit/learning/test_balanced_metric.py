@@ -11,13 +11,9 @@ from hierfl.datastats.facts import Facts
 from hierfl.learning.training.tasks import make_task
 
 
-@pytest.mark.parametrize(
-    ("normalize", "class_weights"),
-    [("null", [50 / 90, 50 / 10, 1]), ("batch", [1, 1, 1])],
-    ids=["new run", "stored run"],
-)
-def test_loss_over_all_devices_is_that_of_scikit_learn(normalize, class_weights):
-    config = load_config(None, ["loss.balance=true", f"loss.normalize={normalize}"])
+def test_loss_over_all_devices_is_that_of_scikit_learn():
+    class_weights = [50 / 90, 50 / 10, 1]
+    config = load_config(None, ["loss.balance=true"])
     task = make_task(config, Facts(100, labels=(0, 1, 2), counts=(90, 10, 0)))
     labels = torch.tensor([0] * 8 + [1, 0, 1, 2])
     outputs = torch.randn(12, 3, generator=torch.Generator().manual_seed(0))

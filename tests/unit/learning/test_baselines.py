@@ -186,7 +186,7 @@ def test_own_methods_see_no_new_sums_and_the_model_runs_once():
     module.register_forward_pre_hook(lambda *_: calls.append(None))
     sent = evaluate_device(task, *draw_classified(3, (30,)), module=module).to_bytes()  # a batch
     assert len(calls) == 1 and not module._forward_hooks
-    # This is how a node of an earlier release reads the message.
+    # The counts add no tensor to the task's own sums.
     assert load(sent).keys() == {"\0worst", "examples", "loss", "accuracy"}
 
 
@@ -204,8 +204,8 @@ def test_a_matrix_that_contradicts_an_own_accuracy_is_left_out():
 def test_a_baseline_of_only_some_devices_is_left_out():
     task = make_task(tasks.Classification, 3)
     device = evaluate_device(task, *draw_classified(3))
-    earlier_release = EvaluationSums(device.sums, device.worst)
-    record, _ = summarize(task, send_to_parent([device, device, earlier_release]))
+    without_counts = EvaluationSums(device.sums, device.worst)
+    record, _ = summarize(task, send_to_parent([device, device, without_counts]))
     assert not record.baselines and record.classes is None and "some devices" in record.notes[0]
 
 

@@ -15,7 +15,7 @@ from sklearn.utils.class_weight import compute_sample_weight
 from hierfl import load_model, run
 from hierfl.algorithms.outvoted_classes import describe_outvoted_children, describe_outvoted_classes
 from hierfl.config import make_config
-from hierfl.config.stored_reading import inherit_reader_settings
+from hierfl.config.kept_settings import inherit_reader_settings, restore_kept_settings
 from hierfl.datastats.facts import Facts
 from hierfl.learning.training.dry_run import perform_dry_run
 from hierfl.learning.training.tasks import make_task
@@ -82,17 +82,11 @@ def test_class_of_one_device_is_found_as_by_scikit_learn(tmp_path, caplog):
     assert "most devices" not in caplog.text
 
 
-def test_stored_run_keeps_its_weights_but_the_next_run_does_not(tmp_path):
+def test_stored_run_keeps_its_scaling_but_the_next_run_does_not(tmp_path):
     topology = make_topology(tmp_path)
     (tmp_path / "config.yaml").write_text(yaml.safe_dump({"format": 2} | topology))
-    resumed = inherit_reader_settings(make_config(topology), tmp_path, resumes=True)
-    assert (resumed.loss.normalize, resumed.data.constant) == ("batch", "exact")
-    following = inherit_reader_settings(make_config(topology), tmp_path)
-    assert (following.loss.normalize, following.data.constant) == (None, None)
-    task = make_task(resumed, Facts(4, labels=(0, 1), counts=(3, 1)))
-    batch = (torch.eye(2), torch.tensor([1, 1]))
-    expected = torch.nn.functional.cross_entropy(*batch, torch.tensor([2 / 3, 2]))
-    assert task.loss(torch.nn.Identity(), batch) == expected
+    assert restore_kept_settings(make_config(topology), tmp_path).data.constant == "exact"
+    assert inherit_reader_settings(make_config(topology), tmp_path).data.constant is None
 
 
 @pytest.mark.medium

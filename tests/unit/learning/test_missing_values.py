@@ -49,7 +49,7 @@ def test_a_followed_file_is_filled_from_rows_that_were_scored_long_before(tmp_pa
     assert next(batches)[1]["prediction"].tolist() == [3]
 
 
-def test_a_model_of_an_earlier_release_fills_in_nothing():
+def test_a_model_with_two_sided_filling_fills_in_nothing():
     settings = Csv(series="station", missing="previous", filling="two-sided")
     scores = Last(Facts(1, (1,), "float32", ("load",)), settings).scores(TABLE)
     np.testing.assert_array_equal(scores["prediction"], TABLE["load"])

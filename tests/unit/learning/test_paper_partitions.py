@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from hierfl.config import load_config
-from hierfl.config.formats import drop_unused_new_keys
+from hierfl.config.digest import shared_config_values
 from hierfl.config.user_modules import iter_module_references
 from hierfl.errors import ConfigError
 from hierfl.learning.data.partition import partition_samples
@@ -140,5 +140,5 @@ def test_the_keys_of_a_topology_reach_the_partitions(module) -> None:
 
 @pytest.mark.parametrize("kind", ["classes", "unbalanced"])
 def test_nodes_compare_the_kind_even_if_all_other_keys_have_their_default(kind: str) -> None:
-    partition = load_config(None, [f"data.partition.kind={kind}"]).data.partition
-    assert drop_unused_new_keys(partition, partition.model_dump()) == {"kind": kind}
+    config = load_config(None, [f"data.partition.kind={kind}"])
+    assert shared_config_values(config)["data.partition.kind"] == kind

@@ -126,7 +126,7 @@ def test_beyond_the_budget_there_is_no_gradient_but_a_repetition_is_free() -> No
     assert np.isnan(gradient(again, 3)).all()  # a restart gives no new budget
 
 
-@pytest.mark.parametrize("has_keys", [True, False], ids=["present", "0.2.0"])
+@pytest.mark.parametrize("has_keys", [True, False], ids=["with keys", "without keys"])
 def test_a_restarted_device_that_goes_back_a_round_repeats_it_for_free(has_keys):
     mechanism = GaussianMechanism(0.2, 1.0, 1.0, max_gradients=4, repeatable_gradients=2)
     private_trainer = trainer(mechanism)

@@ -14,7 +14,7 @@ from hierfl.deploy.flower.settings import RunConfigValue, build_topology
 from hierfl.errors import DataError
 from hierfl.learning.data.samples import SampleSet, TensorSamples
 from hierfl.learning.data.types import Data
-from hierfl.learning.splitting.simple_splits import split_off_validation
+from hierfl.learning.splitting.simple_splits import split_as_shuffled
 from hierfl.learning.training.node_data import (
     load_node_data,
     make_node,
@@ -31,7 +31,7 @@ def numbered(n: int) -> TensorSamples:
 
 def hold_out(n: int, share: float, seed: int) -> tuple[TensorSamples, TensorSamples]:
     config = load_config(None, [f"data.validation={share}", f"seed={seed}"])
-    train, test = split_off_validation(config, make_node(config, "cloud"), numbered(n))
+    train, test = split_as_shuffled(config, make_node(config, "cloud"), numbered(n))
     assert isinstance(train, TensorSamples) and isinstance(test, TensorSamples)
     return train, test
 
@@ -61,7 +61,7 @@ def test_held_out_and_remaining_samples_make_up_the_training_set(
 def test_a_device_with_few_samples_of_its_own_holds_out_none() -> None:
     config = load_config(None, ["data.validation=0.1", "data.partition.kind=own"])
     samples = numbered(4)
-    assert split_off_validation(config, make_node(config, "east-0"), samples) == (samples, None)
+    assert split_as_shuffled(config, make_node(config, "east-0"), samples) == (samples, None)
 
 
 def test_another_seed_holds_out_others() -> None:

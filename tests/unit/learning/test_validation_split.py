@@ -7,7 +7,7 @@ import yaml
 from PIL import Image
 
 from hierfl.config import read_config
-from hierfl.config.stored_reading import inherit_reader_settings
+from hierfl.config.kept_settings import inherit_reader_settings
 from hierfl.errors import DataError
 from hierfl.learning.data.types import Data
 from hierfl.learning.training.node_data import load_node_data
@@ -196,8 +196,7 @@ def test_a_stored_run_keeps_its_split_and_filling_and_hands_them_on(tmp_path):
     assert sides(node) == [set(range(5, 85)), set(range(85, 105))]
     assert node.train.get_batch(slice(1))[0][0, :3, 0].tolist() == [1, 2, 3]
     for config in (stored, new):
-        assert read_config(config.to_node_yaml()) == config
-    assert "shuffled" not in stored.to_node_yaml() and "two-sided" not in stored.to_node_yaml()
+        assert read_config(config.to_yaml()) == config
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(tree))
     continued = inherit_reader_settings(new, tmp_path).data
     assert (continued.split, continued.dataset.csv.filling) == ("shuffled", "two-sided")

@@ -17,7 +17,7 @@ from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.readers.csv_table import read_csv
 from hierfl.learning.data.types import Node
 from hierfl.learning.inference.predict_tables import CsvScorer
-from hierfl.learning.splitting.simple_splits import split_off_validation
+from hierfl.learning.splitting.simple_splits import split_as_shuffled
 from tests.unit.learning.probe_predictors import First
 from tests.unit.learning.window_contents import follow, windows
 
@@ -164,7 +164,7 @@ def test_each_station_has_its_own_missing_values_and_latest_samples(tmp_path):
     assert all(follow(rows) for rows in filled.get_batch(slice(None))[..., 0].tolist())
     dropped = read_csv(Csv(series="station", missing="drop"), tmp_path, "none", window=3).train
     assert len(dropped) == 21 * 3 - 2 - 3
-    rest, latest = split_off_validation(config, Node("a", "e", "device", None), filled)
+    rest, latest = split_as_shuffled(config, Node("a", "e", "device", None), filled)
     assert latest.get_batch(slice(None))[:, -1, 0].tolist() == [21, 22, 121, 122, 221, 222]
     assert len(rest) == 57
 

@@ -35,7 +35,7 @@ def test_durations_are_seconds_except_for_stored_models(tmp_path, caplog, unit, 
     table = pa.table({"wait": waits, "pump": pa.StructArray.from_arrays([waits], ["on"])})
     pq.write_table(table, tmp_path / "a.parquet")
     assert read_rows(tmp_path) == [[2, 2], [-400 * 86400] * 2]
-    assert read_rows(tmp_path, rules="0.3.0")[0] == [count, count]
+    assert read_rows(tmp_path, rules="basic")[0] == [count, count]
     assert f"durations are read in {unit}," in caplog.text
 
 
@@ -105,7 +105,7 @@ def write_workbook(folder, strays=(), pattern=b"^$", replacement=b""):
 def test_a_hidden_sheet_is_read_only_by_name_or_by_a_stored_run(tmp_path):
     write_workbook(tmp_path)
     assert read_rows(tmp_path) == ROWS
-    assert read_rows(tmp_path, sheet="lists") == read_rows(tmp_path, rules="0.3.0") == ROWS[:9]
+    assert read_rows(tmp_path, sheet="lists") == read_rows(tmp_path, rules="basic") == ROWS[:9]
 
 
 @pytest.mark.some(1)

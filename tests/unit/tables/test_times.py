@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from hierfl.config.data_section import Csv
-from hierfl.config.formats import upgrade_config
 from hierfl.errors import DataError
 from hierfl.learning.data.readers.csv_table import read_csv
 from hierfl.learning.inference.table_input import TableInput
+from hierfl.migrate.run_config import migrate_config
 from hierfl.scaffold.detect import DataChoices, detect_data
 from hierfl.tables.columns import TableColumns
 from hierfl.tables.table_files import open_tables
@@ -164,7 +164,7 @@ def test_parts_of_a_date_stay_default_features_and_stored_runs_keep_their_window
     write_log(tmp_path, "year;month;day;hour", spell(HOURS[:30] + HOURS[35:], "%Y;%m;%d;%H"))
     data = read_csv(Csv(target="heat"), tmp_path, "values", 4)
     assert {*data.columns} == {"No", "year", "month", "day", "hour", "heat"}
-    stored = upgrade_config({"format": 3, "data": {"dataset": {"csv": {}}}})
+    stored = migrate_config({"format": 3, "data": {"dataset": {"csv": {}}}})
     assert count_windows(tmp_path, **stored["data"]["dataset"]["csv"]) == 55 - 4
 
 

@@ -104,11 +104,11 @@ def test_a_value_that_stays_is_no_outage(sensor, name, tmp_path):
     assert (len(get_batch(data)[1]), data.notes) == (600, ())
 
 
-@pytest.mark.parametrize("keys", [{"rules": "0.3.0"}])
+@pytest.mark.parametrize("keys", [{"rules": "basic"}])
 def test_an_outage_is_scored_on_request_with_a_warning(keys, tmp_path):
     data = read_long(tmp_path, {"x": INTERRUPTED, "y": INTERRUPTED}, **keys)
     assert len(get_batch(data)[1]) == 600
-    assert get_remarks(data).count("rules: current") == 1
+    assert get_remarks(data).count("rules: full") == 1
 
 
 def test_an_outage_of_one_sensor_is_not_reconstructed(tmp_path):

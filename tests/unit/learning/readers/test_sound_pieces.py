@@ -11,10 +11,10 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.model_selection import cross_val_score
 
 from hierfl.config.data_section import Sound
-from hierfl.config.formats import convert_for_nodes, upgrade_config
 from hierfl.learning.data.readers.base import ReadRequest
 from hierfl.learning.data.readers.sound import SoundReader
 from hierfl.learning.models.waveform_model import WaveformModel
+from hierfl.migrate.run_config import migrate_config
 from hierfl.scaffold.detect import DataChoices, detect_data
 
 RATE = 8000
@@ -50,7 +50,7 @@ def compute_inputs(root, clips, **keys):
 
 @pytest.mark.some(1)
 @pytest.mark.parametrize("samples", [2400, 7750])
-@pytest.mark.parametrize("keys", [{}, {"levels": "relative"}, {"rules": "0.3.0"}], ids=str)
+@pytest.mark.parametrize("keys", [{}, {"levels": "relative"}, {"padding": "zeros"}], ids=str)
 def test_only_silence_tells_short_noise_from_long_noise(tmp_path, keys, samples):
     is_short = np.arange(80) % 2
     clips = [make_room(samples if short else RATE, seed) for seed, short in enumerate(is_short)]
@@ -69,7 +69,7 @@ def test_a_trimmed_clip_continues_with_its_room_and_not_with_its_sound(tmp_path)
     assert trimmed[24:].max() < whole.max() - 20
 
 
-@pytest.mark.parametrize("keys", [{}, {"levels": "relative"}, {"rules": "0.3.0"}], ids=str)
+@pytest.mark.parametrize("keys", [{}, {"levels": "relative"}, {"padding": "zeros"}], ids=str)
 def test_an_exported_model_prepares_pieces_as_the_reader_does(tmp_path, keys):
     clips = [make_beep(RATE)[:samples] for samples in (50, 3001, 7900, RATE)] + [np.zeros(RATE)]
     waveforms = np.float32([np.pad(clip, (0, RATE - len(clip))) for clip in clips])
@@ -106,11 +106,7 @@ def test_init_keeps_loudness_where_it_is_needed(tmp_path, make_other, task, leve
     assert detect_data(tmp_path, "", DataChoices(task=task)).reader_settings.get("levels") == levels
 
 
-@pytest.mark.parametrize(("stored_format", "rules"), [(3, "0.3.0"), (4, None)])
-def test_a_stored_run_keeps_its_padding_on_all_nodes(stored_format, rules):
-    tree = upgrade_config({"format": stored_format, "data": {"dataset": {"sound": {}}}})
-    dataset = tree["data"]["dataset"]
-    dataset["sound"] = Sound(**dataset["sound"]).model_dump()
-    sent = convert_for_nodes(tree)
-    assert sent["data"]["dataset"]["sound"].get("rules") is None  # 0.3.0 would refuse a value
-    assert upgrade_config(sent)["data"]["dataset"]["sound"]["rules"] == rules
+@pytest.mark.parametrize(("stored_format", "padding"), [(3, "zeros"), (4, None)])
+def test_a_stored_run_keeps_its_padding(stored_format, padding):
+    tree = migrate_config({"format": stored_format, "data": {"dataset": {"sound": {}}}})
+    assert Sound(**tree["data"]["dataset"]["sound"]).padding == padding
