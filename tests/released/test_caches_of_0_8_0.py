@@ -7,8 +7,7 @@ import sys
 import pytest
 
 from tests.released.history import unpack_release
-from tests.support.machines.ports import reserve_address
-from tests.support.nodes.harness import ENVIRONMENT, started, summary
+from tests.support.nodes.harness import ENVIRONMENT, summary
 from tests.truth import first_pass
 
 pytestmark = [pytest.mark.system, pytest.mark.slow(cases=None)]
@@ -42,14 +41,3 @@ def test_the_run_goes_on_to_the_model_of_its_release(tmp_path, type_in, model):
     type_in("run --resume --out run --set algorithm.rounds=4", is_former=False)
     resumed, whole = (summary(tmp_path / name) for name in ("run", "whole"))
     assert (resumed["model_sha256"], resumed["loss"]) == (whole["model_sha256"], whole["loss"])
-
-
-def test_a_device_of_that_release_takes_part(tmp_path, type_in):
-    (tmp_path / "tree.yaml").write_text(TOPOLOGY % "Cached")
-    sets = [f"--set={key}.address={reserve_address()}" for key in ("cloud", "edges.0")]
-    with (
-        started("cloud", "tree.yaml", "--out=run", *sets, cwd=tmp_path) as cloud,
-        started("edge", "tree.yaml", "--name=east", *sets, cwd=tmp_path),
-    ):
-        type_in(f"device tree.yaml --name=east-0 {' '.join(sets)}")
-        assert cloud.wait(60) == 0

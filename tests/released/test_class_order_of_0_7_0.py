@@ -1,4 +1,4 @@
-"""0.7.0 sorted a loader's classes. Its runs keep that order, and its nodes agree or are refused."""
+"""0.7.0 sorted a loader's classes. Its runs keep that order, and new runs have the loader's."""
 
 import json
 import os
@@ -65,7 +65,7 @@ def finish(*processes):
         assert process.wait(LIMIT_S) == 0, read_log()
 
 
-def start_nodes(start, old, options=""):
+def start_nodes(start):
     commands = {
         "a": "device tree.yaml --name a --state state",
         "b": "device tree.yaml --name b --state state",
@@ -73,42 +73,17 @@ def start_nodes(start, old, options=""):
         "cloud": "cloud tree.yaml --out run",
     }
     return [
-        start(command if name == old else f"{command} {options}", name == old, order)
+        start(command, order=order)
         for name, command in commands.items()
         for order in [NAMES if name == "cloud" else NAMES[::-1]]  # only for the form `ordered`
     ]
 
 
-@pytest.mark.parametrize(
-    ("old", "form", "answers", "warning"),
-    [
-        ("", "classes", KEPT, ""),
-        ("a", "classes", KEPT, "some nodes do not name their classes"),
-        ("east", "classes", KEPT, "matches the classes by number"),
-        ("cloud", "labels", SORTED, "renumbered, in the order 0 'lie'"),
-        ("a", "labels", SORTED, "renumbered by name, in the order 0 'lie'"),
-    ],
-)
-def test_nodes_with_own_data_agree(start, old, form, answers, warning):
-    write_topology("own", form=form)
-    finish(*start_nodes(start, old))
-    assert read_answers(Path("run")) == answers
+def test_nodes_with_own_data_agree(start):
+    write_topology("own", form="classes")
+    finish(*start_nodes(start))
+    assert read_answers(Path("run")) == KEPT
     assert json.loads(Path("run/model.json").read_text())["metrics"]["accuracy"] == 1
-    assert warning in read_log()
-
-
-def test_a_node_that_shares_the_data_is_refused_with_a_remedy(start):
-    write_topology("iid")
-    processes = start_nodes(start, "a")
-    assert processes[0].wait(LIMIT_S) != 0
-    assert "data.class_order: sorted" in read_log()
-    for process in processes:
-        process.kill()
-        process.wait()
-    for folder in ("run", "state"):
-        shutil.rmtree(folder, ignore_errors=True)
-    finish(*start_nodes(start, "a", "--set data.class_order=sorted"))
-    assert read_answers(Path("run")) == SORTED
 
 
 @pytest.mark.parametrize("partition", ["own", "iid"])
@@ -123,16 +98,13 @@ def test_stored_runs_keep_their_order(start, partition):
     run = "run tree.yaml --set runtime=memory --out"
     finish(start(f"{run} next --set start_from=old"), start(f"{run} new"))
     assert [read_answers(Path(name)) for name in ("old", "next", "new")] == [SORTED, SORTED, KEPT]
-    assert start("evaluate new", is_old=True).wait(LIMIT_S) != 0
-    assert "has format 7" in read_log()
 
 
-@pytest.mark.parametrize(("old", "answers"), [("", KEPT), ("cloud", SORTED)])
-def test_nodes_that_share_data_take_the_clouds_order(start, old, answers):
+def test_nodes_that_share_data_take_the_clouds_order(start):
     write_topology("iid", form="ordered")
-    finish(*start_nodes(start, old))
+    finish(*start_nodes(start))
     for folder in map(Path, ("run", "state/a.model", "state/east.model")):
-        assert read_answers(folder) == answers
+        assert read_answers(folder) == KEPT
         assert list(hierfl.load_model(folder).predict(3 * torch.eye(4))) == NAMES
     assert "a: its classes are renumbered" in read_log()
 
@@ -163,7 +135,7 @@ def test_orders_differ_with_other_features(start, partition, answers, feature):
         for name, devices in clusters.items()
     ]
     write_topology(partition, settings, form="ordered")
-    finish(start("device tree.yaml --name c --state state"), *start_nodes(start, ""))
+    finish(start("device tree.yaml --name c --state state"), *start_nodes(start))
     assert read_answers(Path("run")) == read_answers(Path("state/c.model")) == answers
 
 

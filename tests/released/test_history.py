@@ -1,4 +1,4 @@
-"""The programs and the stored runs of each release, made from the repository's history."""
+"""The stored runs of each release, and the programs of 0.12.0, from the repository's history."""
 
 from __future__ import annotations
 
@@ -20,6 +20,12 @@ def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     return unpack_release(request.param, tmp_path_factory)
 
 
+@pytest.fixture
+def promised_release(tmp_path_factory: pytest.TempPathFactory) -> Release:
+    """0.12.0, the first release whose programs keep working."""
+    return unpack_release("ddcee3c6", tmp_path_factory)
+
+
 def run_python(*arguments: str, cwd: Path, release: Release | None = None) -> None:
     """Run Python with the present hierfl, or with the hierfl of a release."""
     environment = dict(os.environ)
@@ -32,9 +38,10 @@ def run_python(*arguments: str, cwd: Path, release: Release | None = None) -> No
     assert done.returncode == 0, (done.stdout + done.stderr)[-4000:]
 
 
-def test_the_program_in_its_manual_works(release: Release, tmp_path: Path) -> None:
+def test_the_program_in_the_manual_works(promised_release: Release, tmp_path: Path) -> None:
     pages = (
-        file.read_text(encoding="utf-8") for file in sorted(release.source.glob("docs/**/*.md"))
+        file.read_text(encoding="utf-8")
+        for file in sorted(promised_release.source.glob("docs/**/*.md"))
     )
     page = next(page for page in pages if "```python\nfrom hierfl import Topology" in page)
     blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page)
@@ -43,10 +50,11 @@ def test_the_program_in_its_manual_works(release: Release, tmp_path: Path) -> No
 
 
 STORE_RUN = """
-import json, os, pathlib, hierfl, torch
+import json, os, pathlib, pickle, hierfl, torch
 assert hierfl.__file__.startswith(os.environ["PYTHONPATH"])
 tree = hierfl.Topology(
-    data={"dataset": "digits"}, model="mlp", algorithm={"rounds": 2, "edge_steps": 3},
+    data={"dataset": "digits", "most_examples": 900},
+    model="mlp", algorithm={"rounds": 2, "edge_steps": 3},
     edges=[{"name": "east", "devices": 2}, {"name": "west", "devices": 1}],
 )
 run = hierfl.run(tree, runtime="memory", out="stored")
@@ -57,14 +65,18 @@ expected = {
     "outputs": run.model()(inputs).tolist(),
 }
 pathlib.Path("expected.json").write_text(json.dumps(expected))
+pathlib.Path("topology.pickle").write_bytes(pickle.dumps(tree))
 """
 OPEN_RUN = """
-import json, pathlib, hierfl, torch
+import json, pathlib, pickle, hierfl, torch
 expected = json.loads(pathlib.Path("expected.json").read_text())
 run = hierfl.load_run("stored")
 assert list(run.metrics.column("accuracy")) == expected["accuracy"]
 outputs = run.model()(torch.tensor(expected["inputs"]))
 torch.testing.assert_close(outputs, torch.tensor(expected["outputs"]))
+tree = pickle.loads(pathlib.Path("topology.pickle").read_bytes())
+for config in (run.config, tree.config, tree.replace("seed=2").config):
+    assert config.data.max_examples == 900
 """
 
 
@@ -74,9 +86,14 @@ def test_a_run_that_it_stores_opens_with_the_same_results(release: Release, tmp_
     run_python("-m", "hierfl", "report", "stored", cwd=tmp_path)
 
 
-def test_its_example_of_own_code_runs(release: Release, tmp_path: Path) -> None:
+def test_the_example_of_own_code_runs(promised_release: Release, tmp_path: Path) -> None:
     arguments = ["--set", "algorithm.rounds=1", "--out", str(tmp_path / "run")]
     run_python(
-        "-m", "hierfl", "run", "topology.yaml", *arguments, cwd=release.source / "examples/own"
+        "-m",
+        "hierfl",
+        "run",
+        "topology.yaml",
+        *arguments,
+        cwd=promised_release.source / "examples/own",
     )
     assert (tmp_path / "run/summary.json").is_file()

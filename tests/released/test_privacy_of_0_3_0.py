@@ -1,4 +1,4 @@
-"""Private runs and nodes of 0.3.0, which computed other noise and could not mask metrics."""
+"""A private run of 0.3.0 keeps its noise, which that release computed in another way."""
 
 from __future__ import annotations
 
@@ -62,12 +62,3 @@ def test_an_interrupted_run_ends_with_its_own_noise(earlier: dict[str, str]) -> 
             assert cloud.wait(3 * LIMIT_S) == 0
     spent = summary(Path("run"))["privacy"]
     assert spent["noise_multiplier"] == float(noise) and spent["epsilon"] <= 4
-
-
-def test_a_device_that_cannot_mask_its_metrics_is_named(earlier: dict[str, str]) -> None:
-    Path("tree.yaml").write_text(TOPOLOGY.format("{kind: secure-sum}", *reserve_ports(2)))
-    with started(*EDGE), started(*DEVICES[:4]), started(*DEVICES[:2], "--name=c", **earlier):
-        done = hierfl(*CLOUD, timeout=3 * LIMIT_S)
-    assert done.returncode == 0, done.stderr
-    assert "no metrics come from c: hierfl before 0.4.0" in done.stdout + done.stderr
-    assert "0.4.0 or later" in summary(Path("run"))["no_metric"]

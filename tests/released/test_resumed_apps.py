@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 import yaml
-
 from hierfl.config.formats import APP_RUN_FORMAT
 from hierfl.config.stored_reading import read_stored_config
+
 from tests.released.history import unpack_release
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]

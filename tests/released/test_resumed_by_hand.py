@@ -1,4 +1,4 @@
-"""A run of a release whose nodes are started by hand after an upgrade ends as it would have."""
+"""A run of a release whose nodes are started by hand after an upgrade ends like a launched one."""
 
 from __future__ import annotations
 
@@ -11,17 +11,16 @@ from pathlib import Path
 import pytest
 import yaml
 
-from hierfl.config.formats import RUN_FORMAT_VERSION
-from hierfl.config.stored_reading import read_stored_config
+from hierfl.migrate.key_names import rename_former_keys
 from hierfl.process.manager import ProcessManager, ProcessSpec
 from hierfl.process.ports import PortReservations
 
 RUNS = [
     run
     for run in sorted(Path(__file__).parent.glob("*/*/interrupted"))
-    if read_stored_config(run).get("format", 1) < RUN_FORMAT_VERSION
+    if yaml.safe_load((run / "config.yaml").read_bytes()).get("format", 1) < 4
 ]
-"""The interrupted runs whose nodes need options: the runs of earlier formats."""
+"""The interrupted runs whose nodes need options, since they split or scale data in another way."""
 
 LIMIT_S = 300
 
@@ -37,6 +36,7 @@ def copy_run(stored: Path, ports: PortReservations) -> dict[str, str]:
         file.write_text(text.replace(folder, str(Path.cwd())))
     shutil.copytree("interrupted", "launched")
     tree = yaml.safe_load(file.read_text())
+    rename_former_keys(tree)  # as the errors for unknown keys tell the user to
     for key in ("format", "release", "runtime"):  # by these, a stored configuration is recognized
         tree.pop(key, None)
     for node in (tree["cloud"], *tree["edges"]):

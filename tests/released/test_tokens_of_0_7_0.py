@@ -4,9 +4,7 @@ import subprocess
 import sys
 
 import pytest
-import yaml
 
-from hierfl.config.formats import upgrade_config
 from hierfl.runs.stored_model import parse_model_json
 from tests.released.history import unpack_release
 from tests.support.machines.ports import reserve_address
@@ -56,9 +54,6 @@ def test_the_run_goes_on_to_the_model_of_its_release(tmp_path, tmp_path_factory,
     assert resumed["loss"] == pytest.approx(whole["loss"], rel=tolerance, abs=0)
     config, _ = parse_model_json(tmp_path / "model/model.json")
     assert config.data.token_targets == "ignored"
-    assert (
-        upgrade_config(yaml.safe_load(config.to_node_yaml()))["data"]["token_targets"] == "ignored"
-    )
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ RECORDED_DURATIONS = Path(__file__).parents[2] / "durations.txt"
 
 SPREAD_TESTS = (
     "tests/manual/test_pages.py::test_the_commands_",
-    "tests/released/test_released.py::test_a_program_",
+    "tests/released/test_stored_data.py::test_the_data_",
 )
 """How the ids of the tests begin that share no fixture, and are too many for one worker."""
 
