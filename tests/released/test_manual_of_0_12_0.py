@@ -20,6 +20,8 @@ MANUAL = ("README.md", "EXTENDING.md", "docs", "examples", ":!docs/reference/upg
 
 IMPORT_PATTERN = re.compile(r"\bfrom (hierfl[\w.]*) import (\([^)]*\)|[\w, ]+)")
 DOTTED_NAME_PATTERN = re.compile(r"(?<![\w./-])hierfl(?:\.\w+)+(?::\w+)?")
+OTHER_NAMES = {"hierfl.exe", "hierfl.kitchen", "hierfl.schema.json"}
+"""Names of files and services that look like names in Python."""
 
 
 @pytest.fixture(scope="module")
@@ -41,15 +43,22 @@ def iter_shown_names(text: str) -> Iterator[str]:
             yield f"{module}.{name}"
 
 
+def find_command(words: list[str]) -> click.Command:
+    command = get_parser()
+    while words:
+        _, command, words = command.resolve_command(click.Context(command), words)
+    return command
+
+
 def test_each_python_name_resolves(pages: dict[str, str]) -> None:
     shown = {name: page for page, text in pages.items() for name in iter_shown_names(text)}
-    assert {"hierfl.load_model", "hierfl.flower.OneBit", "hierfl.Task"} <= shown.keys()
+    assert {"hierfl.load_model", "hierfl.optim.vote", "hierfl.Task"} <= shown.keys()
     lost = {}
-    for name, page in shown.items():
+    for name in shown.keys() - OTHER_NAMES:
         try:
             pkgutil.resolve_name(name)
         except (ImportError, AttributeError):
-            lost[name] = page
+            lost[name] = shown[name]
     assert not lost
 
 
@@ -59,10 +68,7 @@ def test_each_command_has_its_options(pages: dict[str, str]) -> None:
     )
     assert len(sections) > 40
     for path, text in sections:
-        command = get_parser()
-        for word in path.split():
-            command = command.get_command(click.Context(command), word)
-            assert command is not None, path
+        command = find_command(path.split())
         options = {
             name for option in command.params for name in option.opts + option.secondary_opts
         }

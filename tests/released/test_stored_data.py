@@ -1,8 +1,8 @@
 """What each release has stored opens whole, answers as it did, and goes on if it is unfinished.
 
 Each release has a folder, named by its commit, with runs, models and checkpoints as its users have
-them. Beside each lies a `run.sh` that opens them with this release, and exits with 0. A release adds
-a folder; stored data are never edited.
+them. Beside each lies a `run.sh` that opens them with this release, and exits with 0. A release
+adds a folder; stored data are never edited.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A run that a release left in mid-round, under rules that are gone, goes on from its last round."""
+"""A run that a release left in mid-round, under rules that are gone, goes on from its rounds."""
 
 from __future__ import annotations
 

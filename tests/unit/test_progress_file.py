@@ -46,15 +46,15 @@ PROGRAMS = """
 import os, pytest
 
 @pytest.mark.parametrize("name", "abcd")
-def test_a_program_works(name):
+def test_the_data_open(name):
     with open("workers", "a") as workers:
         print(os.environ["PYTEST_XDIST_WORKER"], file=workers)
 """
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("file", "workers"), [("test_released.py", 2), ("test_other.py", 1)])
-def test_only_the_programs_of_releases_are_spread(file: str, workers: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("file", "workers"), [("test_stored_data.py", 2), ("test_other.py", 1)])
+def test_only_the_checks_of_stored_data_are_spread(file: str, workers: int, tmp_path: Path) -> None:
     (tmp_path / "tests/released").mkdir(parents=True)
     (tmp_path / "tests/released" / file).write_text(PROGRAMS)
     command = [
