@@ -35,7 +35,7 @@ def pickle_reproducibly(strategy: object) -> bytes:
     """Return a pickle that is the same in each process, since it is a part of a run's identity."""
     pickler = _ReproduciblePickler()
     stored = pickler.dump_to_bytes(strategy)
-    # Runs of 0.8.0 have the plain pickle, and their scripts must still find them.
+    # The bytes must never change, since a script finds its stored run by them.
     return stored if pickler.has_varying_parts else bytes(cloudpickle.dumps(strategy))
 
 

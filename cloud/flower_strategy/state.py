@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickletools
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
@@ -10,9 +9,8 @@ from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import Strategy
 
 from hierfl.cloud.flower_strategy.pickling import pickle_state, unpickle
-from hierfl.config.nodes import STRATEGY_KEY
-from hierfl.errors import ConfigError
 from hierfl.flower.strategy_checks import unwrap_strategy
+from hierfl.migrate.strategy_states import migrate_strategy_state
 
 WHOLE_STRATEGY = "the whole object"
 """Stands in place of an attribute's name if no part of a strategy can be stored."""
@@ -63,11 +61,12 @@ class StrategyState:
             candidates = (parts.get(name) for name in names.split(","))
             return next((part for part in candidates if part is not None), None)
 
+        def pickle_new_strategy() -> bytes:
+            left_out = _name_objects(new_strategy, find_unstorable_parts(new_strategy))
+            return pickle_state(new_strategy, left_out)
+
         restored = unpickle(stored, find_part)
-        if isinstance(restored, Strategy):  # hierfl 0.8.0 stored nothing else
-            _check_former_pickle(stored, requested, new_strategy)
-            return cls(restored, has_given_model=True, left_out=[*dict.fromkeys(requested)])
-        state = cls(**restored)
+        state = cls(**migrate_strategy_state(restored, stored, requested, pickle_new_strategy))
         for name, layer, attribute in [*_iter_attributes(state.strategy)]:
             if name in state.left_out and name not in parts and vars(layer)[attribute] is None:
                 del vars(layer)[attribute]
@@ -118,22 +117,3 @@ def _iter_attributes(strategy: Strategy) -> Iterator[tuple[str, object, str]]:
     for index, (kind, layer) in enumerate(zip(kinds, layers, strict=True)):
         prefix = f"{kind}[{index}]" if kind in kinds[index + 1 :] else kind
         yield from ((f"{prefix}.{key}", layer, key) for key in vars(layer))
-
-
-def _check_former_pickle(stored: bytes, requested: list[str], new_strategy: Strategy) -> None:
-    """Raise ConfigError for a pickle of release 0.8.0 that confuses a left-out part with None.
-
-    In such a pickle, a left-out part that had become None has taken the place of every None.
-    """
-    repeated = [name for name in {*requested} if requested.count(name) > 1]
-    if not repeated or any(code.name == "NONE" for code, *_ in pickletools.genops(stored)):
-        return
-    # A strategy may also have no None at all, and refer to a part twice, as a new one does then.
-    left_out = _name_objects(new_strategy, find_unstorable_parts(new_strategy))
-    codes = pickletools.genops(pickle_state(new_strategy, left_out))
-    if len(requested) != sum(code.name == "BINPERSID" for code, *_ in codes):
-        raise ConfigError(
-            STRATEGY_KEY,
-            f"the state that hierfl 0.8.0 has stored does not tell {min(repeated)} from None",
-            "Begin a new run from its model: --set start_from=RUN/latest.safetensors",
-        )

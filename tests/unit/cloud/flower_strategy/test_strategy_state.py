@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import os
 import pickle
 import subprocess
@@ -65,30 +64,6 @@ def test_the_config_and_lost_rounds_are_kept():
     restored = StrategyState.from_bytes(state.to_bytes(), Holder())
     assert restored.strategy.config is restored.config
     assert vars(restored) == vars(state) | {"strategy": restored.strategy}
-
-
-def pickle_as_released(strategy):
-    class FormerPickler(cloudpickle.Pickler):
-        def persistent_id(self, value):
-            return "Holder.lock" if value is strategy.lock else None
-
-    file = io.BytesIO()
-    FormerPickler(file).dump(strategy)
-    return file.getvalue()
-
-
-def test_a_released_state_is_read_unless_it_has_lost_none():
-    new = Holder(lock=threading.Lock())
-    stored = pickle_as_released(Holder(lock=threading.Lock(), rule=lambda x: abs(x) + 1))
-    restored = StrategyState.from_bytes(stored, new).strategy
-    assert (restored.lock, restored.rule(-2)) == (new.lock, 3)
-    with pytest.raises(ConfigError, match="lock from None"):
-        StrategyState.from_bytes(pickle_as_released(Holder(lock=None, best=None)), new)
-
-
-def test_a_released_state_may_refer_to_a_part_twice():
-    used, new = (Holder(lock=lock, locks=[lock]) for lock in (threading.Lock(), threading.Lock()))
-    assert StrategyState.from_bytes(pickle_as_released(used), new).strategy.locks == [new.lock]
 
 
 @pytest.mark.parametrize(
