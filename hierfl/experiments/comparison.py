@@ -48,6 +48,7 @@ from hierfl.file_names import RunFiles
 from hierfl.learning.data.statistics import read_class_labels
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.node_data import require_facts as known_facts
+from hierfl.migrate.experiments import migrate_comparison_table
 from hierfl.planning.plan import check_options
 from hierfl.preflight.command_conflicts import load_with_all_conflicts
 from hierfl.process import slurm
@@ -311,8 +312,7 @@ def run_comparison(
             f"{key}s": list_setting_values(all_trials, key)
             for key in ("algorithm", "split", "seed")
         }
-        named["algorithms"] += algorithms  # a table of an earlier release has their secrets
-        check_table_keeps_results(out / "table.json", **named)
+        check_table_keeps_results(out / "table.json", hide_variant_secrets(algorithms), **named)
         registry.add_trials(trials)
     # The registry is unlocked while the trials run, so that other commands can add their trials.
     _run_and_print_trials(trials, jobs, processes, hosts=hosts)
@@ -451,18 +451,21 @@ def _count_classes(config: Config) -> int:
         ) from None
 
 
-def check_table_keeps_results(file: Path, **given: Sequence[str]) -> None:
+def check_table_keeps_results(
+    file: Path, shown_names: Mapping[str, str], **given: Sequence[str]
+) -> None:
     """Check that an earlier comparison's table would not lose a row, a column or a seed.
 
     Args:
         file: the table.json.
+        shown_names: the result of `hide_variant_secrets` for the command's algorithms.
         given: `algorithms`, `splits` and `seeds` of the new table.
 
     Raises:
         ConfigError: if the earlier table has a value that the new table lacks.
     """
     try:
-        earlier = json.loads(file.read_bytes())
+        earlier = migrate_comparison_table(json.loads(file.read_bytes()), shown_names)
         existing = {option: [str(name) for name in earlier[option]] for option in given}
     except (OSError, ValueError, KeyError, TypeError):
         return

@@ -45,6 +45,7 @@ from hierfl.experiments.trials import (
     prepare_trial_place,
     run_trials,
 )
+from hierfl.migrate.experiments import find_trial_name
 from hierfl.process.manager import ProcessManager
 from hierfl.quoting import format_shell_command
 from hierfl.runs.folder import report_write_errors
@@ -103,10 +104,10 @@ def run_sweep(
         shown_settings = hide_grid_secrets(settings)
         for given, setting, config in zip(settings, shown_settings, configs, strict=True):
             name = make_folder_name(*(f"{key}={setting[key]}" for key in varying_keys)) or "run"
-            # Earlier releases hid nothing, and their finished runs are not repeated.
             plain_name = make_folder_name(*(f"{key}={given[key]}" for key in varying_keys)) or name
-            if plain_name != name and (out / plain_name).exists():
-                name = plain_name
+            stored_name = find_trial_name(out, name, plain_name)
+            if stored_name != name:
+                name = stored_name
             elif registry.is_taken(name, setting) and registry.is_taken(name, given):
                 # A command with other values has taken the name.
                 name = make_folder_name(*(f"{key}={setting[key]}" for key in named_keys))

@@ -34,6 +34,7 @@ from hierfl.deploy.ssh.trials.runner import HostRunner, TrialFailed
 from hierfl.errors import ConfigError, HierflError, ResultWarning, RunFailed, format_error
 from hierfl.experiments.trial_code import share_code_copy, warn_of_changed_code, warn_of_saved_files
 from hierfl.file_names import RunFiles
+from hierfl.migrate.experiments import find_trial_name
 from hierfl.planning.plan import check_runtime, resolve_config
 from hierfl.process import slurm
 from hierfl.process.core_shares import build_share_environment
@@ -244,13 +245,8 @@ def make_folder_name(*words: object) -> str:
 
 
 def choose_trial_folder(parent: Path, given: Sequence[str], shown: Sequence[str]) -> Path:
-    """Return the folder for a trial's words, which are `given` with secrets and `shown` without.
-
-    Earlier releases hid nothing. The folders of those releases are kept, so that their runs are not
-    repeated.
-    """
-    former = parent / make_folder_name(*given)
-    return former if former.exists() else parent / make_folder_name(*shown)
+    """Return the folder for a trial's words, `given` with secrets and `shown` without."""
+    return parent / find_trial_name(parent, make_folder_name(*shown), make_folder_name(*given))
 
 
 def run_trials(

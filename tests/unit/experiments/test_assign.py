@@ -32,7 +32,7 @@ runtime: memory
 data: {dataset: digits, partition: {kind: shards, classes: 5}}
 algorithm: {edge_steps: 20, rounds: 3}
 edges: [{name: east, devices: 3, address: "127.0.0.1:4701"}, {name: west, devices: 3, capacity: 4}]
-reach: {east-0: [east]}
+allowed_edges: {east-0: [east]}
 """
 
 
@@ -193,7 +193,7 @@ def test_the_assignment_problem_has_capacities_reach_and_histograms(inter: Path)
 
 @pytest.mark.slow
 def test_votes_of_edges_that_see_all_classes_learn_more(hierfl: Run, inter: Path) -> None:
-    sets = ["--set", "reach={}", "--set", "edges.west.capacity="]
+    sets = ["--set", "allowed_edges={}", "--set", "edges.west.capacity="]
     gained = []
     for seed in (1, 2):
         seeded = [*sets, "--set", f"seed={seed}"]

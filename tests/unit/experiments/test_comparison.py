@@ -6,6 +6,7 @@ import csv
 import json
 import re
 import sys
+import textwrap
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -190,7 +191,7 @@ def test_finished_runs_are_skipped_and_interrupted_ones_are_run(hierfl: Run, tre
 
 
 def test_a_run_of_the_same_configuration_counts_whatever_its_text(tmp_path: Path) -> None:
-    """An earlier release wrote the configuration, without the keys that it did not have."""
+    """The stored configuration has an earlier format, and lacks most keys."""
     topology = tmp_path / "topology.yaml"
     topology.write_text("""
         name: earlier
@@ -199,12 +200,14 @@ def test_a_run_of_the_same_configuration_counts_whatever_its_text(tmp_path: Path
         algorithm: {edge_steps: 3, rounds: 2, batch_size: 16}
         edges: [{name: east, devices: 1}, {name: west, devices: 1}]
     """)
-    folder = Path(__file__).parents[2] / "golden" / "f33766a" / "finished"
+    folder = tmp_path / "out/1"
+    folder.mkdir(parents=True)
+    stored = f"format: 4\nreach: {{}}\nruntime: memory{textwrap.dedent(topology.read_text())}"
+    (folder / "config.yaml").write_text(stored)
+    (folder / "summary.json").touch()
     assert make_trial(topology, [], folder, {}).is_done
     with pytest.raises(ConfigError, match=r"configuration:\n  seed is 2, was 1\n"):
         make_trial(topology, ["seed=2"], folder, {})
-    further = make_trial(topology, ["seed=2"], folder.with_name("2"), {}).config
-    assert further.algorithm.adapt_lr is False, "as that of the runs beside it"
 
 
 def test_a_table_of_other_arguments_is_not_replaced(tmp_path: Path) -> None:
@@ -217,9 +220,9 @@ def test_a_table_of_other_arguments_is_not_replaced(tmp_path: Path) -> None:
         (["hier-sgd"], ["iid"], ["2"], "--seeds 1"),
     ):
         with pytest.raises(ConfigError, match=f"also has results for {lost}, "):
-            check_table_keeps_results(file, algorithms=algorithms, splits=splits, seeds=seeds)
+            check_table_keeps_results(file, {}, algorithms=algorithms, splits=splits, seeds=seeds)
     check_table_keeps_results(
-        file, algorithms=["hier-sgd", "ef-lion"], splits=["iid"], seeds=["1", "2"]
+        file, {}, algorithms=["hier-sgd", "ef-lion"], splits=["iid"], seeds=["1", "2"]
     )
 
 

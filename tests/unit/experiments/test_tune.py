@@ -158,8 +158,9 @@ def test_a_task_without_accuracy_is_tuned_by_its_loss_and_infinity_is_the_worst(
 class Ended(ExperimentTrial):
     figures: Mapping[str, float] = field(default_factory=dict)
 
-    def read_summary(self) -> Mapping[str, float]:
-        return self.figures
+    def read_summary(self) -> Mapping[str, object]:
+        metrics = {name: value for name, value in self.figures.items() if name != "evaluated_on"}
+        return {**self.figures, "metrics": metrics}
 
 
 def test_the_metric_of_the_topology_is_what_counts() -> None:
