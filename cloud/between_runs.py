@@ -62,13 +62,10 @@ def wait_for_next_run(next_run: NextRun) -> ExpectedNodes:
 def _update_waiting_nodes(waiting: between_runs.WaitingNodes, state: RunState) -> None:
     """Record in the run state which children of each parent wait for the next run."""
     present = waiting.get_names()
-    silent = waiting.find_unreported_nodes()
     for parent, children in state.config.tree.children.items():
-        # A child that has not named its waiting nodes says nothing about who is missing below.
-        if parent not in silent:
-            missing = tuple(child for child in children if child not in present)
-            report = DevicesAttached(len(children) - len(missing), len(children), missing)
-            state.update(EdgeProgress(parent, report))
+        missing = tuple(child for child in children if child not in present)
+        report = DevicesAttached(len(children) - len(missing), len(children), missing)
+        state.update(EdgeProgress(parent, report))
 
 
 def _wait_for_clusters(

@@ -68,7 +68,6 @@ from hierfl.planning.plan import RunPlan, make_plan
 from hierfl.rounds.attendance import AttendancePolicy, is_launched
 from hierfl.rounds.enrolment import (
     EnrolmentCollector,
-    describe_unmaskable_metrics,
     load_data_findings,
     load_global_facts,
     publish_facts,
@@ -261,7 +260,7 @@ def _collect_facts(
         CheckpointMismatchError: if the data do not fit the `resumed` run.
     """
     if stored is not None:
-        data = adopt_classes(data, stored.to_bytes(with_numbering=True), CLOUD)
+        data = adopt_classes(data, stored.to_bytes(), CLOUD)
     elif not (resumed and resumed.run_id):
         data = keep_start_classes(config, data)
     facts = require_facts(data) if enrol is None else stored or enrol(data)
@@ -394,7 +393,6 @@ def prepare_initial_state(
             enrolled.warnings = [
                 *collect_data_warnings(enrolment, facts_by_edge, cloud_marks)[0],
                 *cloud_data.remarks,
-                *describe_unmaskable_metrics(config, enrolment),
                 *describe_outvoted_children(config, facts_by_edge),
                 *describe_mismatched_nodes(config, facts_by_node),
             ]

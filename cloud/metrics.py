@@ -14,9 +14,7 @@ from hierfl.runs.metric_keys import (
     LINE_KEYS,
     METRICS_KEY,
     NOISE_SUFFIX,
-    PREFIXED_NAMES,
     SUMMARY_KEYS,
-    get_line_metrics,
     get_summary_metrics,
 )
 from hierfl.runs.strict_json import nan_to_none
@@ -146,7 +144,7 @@ class Summary:
         bytes: the payload.
         float32: the payload that float32 values would have needed.
         plain_bytes: the payload that a Flower app would have on the same nodes without votes,
-            compression and edge rounds; None if a release up to 0.9.0 has counted a part of it.
+            compression and edge rounds; None if a part of it is unknown.
         messages: the size of the requests and replies before compression, in bytes.
         faults: the number of faults from which the run has recovered, by kind.
         wire: on a testbed, the bytes on the interfaces.
@@ -175,7 +173,7 @@ class Summary:
         connected_devices: the number of devices that share `network_bytes`, if some of them have
             taken part in no round; else None.
         conversions: what hierfl has put between the user's loader, model and loss, and its warnings
-            about these, as lines. Only programs for earlier releases need the warnings here.
+            about these, as lines.
         idle_cores: the advice to set `threads`, if the run has mostly waited for single cores.
         optimizer_votes: if a Flower app's optimizers have voted, sums over its nodes: the train
             messages with votes (`node_rounds`), the `steps`, their payload (`bytes_up`,
@@ -272,11 +270,6 @@ def rebuild_summary(record: Mapping[str, Any], file: Path) -> Summary:
         raise RunFailed(f"{file} is incomplete, so the run cannot be shown") from None
 
 
-def figures_in(line: Mapping[str, Any]) -> dict[str, float | None]:
-    """Return the model's metrics in a line of metrics.jsonl."""
-    return get_line_metrics(line)
-
-
 def figures_text(figures: Figures, between: str = "  ") -> str:
     """Return metrics as text, with the loss at the end; "" if there are none.
 
@@ -326,7 +319,3 @@ def _flatten_to_json(values: dict[str, Any], own_keys: frozenset[str]) -> dict[s
     if metrics:
         record[METRICS_KEY] = metrics
     return record
-
-
-TAKEN = PREFIXED_NAMES
-"""The names that a metric could not have before metrics had a namespace of their own."""

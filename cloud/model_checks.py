@@ -16,7 +16,7 @@ from hierfl.learning.training.tasks import has_own_passes
 from hierfl.process.log_throttle import warn_once
 from hierfl.protocol.model_warnings import MAX_MODEL_WARNINGS, OWN_LOOP_HINT, merge_model_warnings
 from hierfl.rounds.runner import RoundRunner
-from hierfl.runs.result_warnings import WARNING_PREFIX, ResultWarnings
+from hierfl.runs.result_warnings import ResultWarnings
 from hierfl.telemetry.slow_evaluation import SLOW_EVALUATION_NOTE, SlowEvaluationWatcher
 from hierfl.units import join_names
 
@@ -40,12 +40,6 @@ class ModelChecks:
         self._integer_buffers = {
             name: place for name, place in places if not buffers[name].is_floating_point()
         }
-
-    @property
-    def lines(self) -> list[str]:
-        """The run's warnings that these checks have found, as `Summary.conversions` has them."""
-        endings = tuple(self._found)
-        return [WARNING_PREFIX + line for line in self._warnings.lines if line.endswith(endings)]
 
     def check_round(self, rounds: RoundRunner) -> None:
         """Show the news in the replies to a round's base, and about the averaged buffers."""

@@ -7,20 +7,15 @@ part that one of two outlines lacks is not compared.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from hierfl.checkpoint.safetensors_format import read_json_header
-from hierfl.checkpoint.store import CheckpointStore
-from hierfl.config.paths import resolve_model_file
 from hierfl.datastats.facts import Facts
-from hierfl.file_names import RunFiles
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.weights_file import get_tensor_state
-from hierfl.numerics.layout import Layout
-from hierfl.runs.repeated import read_run_facts
 from hierfl.units import join_names
 
 ModelOutline = Mapping[str, Any]
@@ -56,19 +51,6 @@ def outline_network(model: FlatModel) -> ModelOutline:
             name: description for name, description in model.tensors().items() if name in frozen
         },
     }
-
-
-def read_former_outline(folder: Path, run: str, edges: Iterable[str]) -> ModelOutline:
-    """Rebuild what the files tell of the outline of a run from 0.8.0 or earlier, which has none."""
-    facts = read_run_facts(folder)
-    outline = dict(outline_data(facts) if facts else {})
-    outline |= read_weights_outline(resolve_model_file(folder))
-    for edge in edges:  # the weights file has the tensors in another order
-        files = CheckpointStore(folder / RunFiles.CHECKPOINTS, edge).open_run(run)
-        if (last := files.read_best_or_last(arrays=())) and "layout" in last.values:
-            layout = Layout.from_json(last.get_value("layout", str))
-            return outline | {"trained parameters": list(layout.names)}
-    return outline
 
 
 def read_weights_outline(weights: Path) -> ModelOutline:

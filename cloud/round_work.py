@@ -137,7 +137,7 @@ def collect_measured_work(config: Config, history: WorkHistory, rounds: int) -> 
             values[key].append(value)
     medians = {key: median_low(found) for key, found in values.items()}
     devices = _list_measured_devices(config, medians)
-    # Earlier releases do not report their steps.
+    # Boards, for example, do not report the time of their steps.
     if not devices or any((name, "step_s") not in medians for name in devices):
         return None
     is_local = all(map(is_loopback_address, config.addresses().values()))

@@ -135,7 +135,7 @@ class RunWriter:
             )
         self._metrics_file = MetricsFile(out / RunFiles.METRICS)
         # The facts are needed to load the model.
-        write_file(out / RunFiles.FACTS, self._facts.to_bytes(with_profile=True) + b"\n")
+        write_file(out / RunFiles.FACTS, self._facts.to_bytes() + b"\n")
 
     @property
     def last_written_round(self) -> int:
@@ -341,7 +341,7 @@ class RunWriter:
             wire=wire_bytes,
             metrics_missing=rounds - self._metrics_file.line_count or None,
             privacy=self._summarize_privacy(rounds),
-            conversions=[*self._conversions, *self._model_checks.lines] or None,
+            conversions=self._conversions or None,
             algorithm_advice=self._algorithm_advice or None,
             usable_by=self._usable_by,
             unchanged=unchanged or None,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,12 +18,12 @@ from hierfl.cloud.model_outline import (
     describe_outline_difference,
     outline_data,
     outline_network,
-    read_former_outline,
     read_weights_outline,
 )
 from hierfl.cloud.own_data import load_cloud_data
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.config.boards import list_boards
+from hierfl.config.paths import resolve_model_file
 from hierfl.config.stored_config import read_run_release
 from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.datastats.facts import Facts
@@ -39,6 +39,7 @@ from hierfl.learning.training.node_data import (
 )
 from hierfl.learning.training.setup import build_flat_model
 from hierfl.learning.training.shared_classes import adopt_classes
+from hierfl.migrate.model_outlines import rebuild_outline
 from hierfl.planning.plan import RunPlan, make_plan, resolve_config
 from hierfl.process.program import is_deployed_service
 from hierfl.process.service_advice import NEW_RUN_ADVICE
@@ -75,7 +76,7 @@ class StoredRun:
         if run is None or (last := store.open_run(run).read_best_or_last(arrays=())) is None:
             return None
         return cls(
-            folder, run, last.model or read_former_outline(folder, run, config.tree.clusters)
+            folder, run, last.model or _read_outline_from_files(folder, run, config.tree.clusters)
         )
 
     def check_facts(self, facts: Facts) -> None:
@@ -85,7 +86,7 @@ class StoredRun:
     def check_own_data(self, name: str, data: NodeData, facts: Facts) -> None:
         """Check a node's own data against the run's summary of all data."""
         if data.facts is not None:
-            summary = data.facts.to_bytes(with_profile=True)
+            summary = data.facts.to_bytes()
             self._refuse(describe_incompatibility(name, summary, facts, "the stored run"))
 
     def check_model(self, model: FlatModel, plan: RunPlan) -> None:
@@ -102,10 +103,7 @@ class StoredRun:
             self._refuse(error.difference)
 
     def keep_other_model(self) -> None:
-        """Move a final model aside that the checkpoints do not continue.
-
-        Up to 0.8.0, a run could start over with another network beside its finished model.
-        """
+        """Move aside a final model of another network, which the run's end would overwrite."""
         weights = self.folder / RunFiles.WEIGHTS
         if not describe_outline_difference(self.outline, read_weights_outline(weights)):
             return
@@ -134,6 +132,20 @@ class StoredRun:
         raise error
 
 
+def _read_outline_from_files(folder: Path, run: str, edges: Iterable[str]) -> ModelOutline:
+    """Return what a run's other files tell of the outline, for a checkpoint that has none."""
+    data_outline: ModelOutline = {}
+    if facts := read_run_facts(folder):
+        data_outline = outline_data(facts)
+    stores = (CheckpointStore(folder / RunFiles.CHECKPOINTS, edge) for edge in edges)
+    checkpoints = (store.open_run(run).read_best_or_last(arrays=()) for store in stores)
+    return rebuild_outline(
+        data_outline,
+        read_weights_outline(resolve_model_file(folder)),
+        (checkpoint.values for checkpoint in checkpoints if checkpoint),
+    )
+
+
 def check_stored_run(folder: Path, overrides: Sequence[str]) -> None:
     """Check a run as its nodes will when they start; call this in a process of its own.
 
@@ -152,7 +164,7 @@ def _check_nodes(config: Config, stored: StoredRun) -> None:
     data = load_cloud_data(config)
     facts = load_global_facts(stored.open_checkpoints(f"{CLOUD}.enrolment"))
     if not config.data.is_own:
-        data = adopt_classes(data, facts.to_bytes(with_numbering=True)) if facts else data
+        data = adopt_classes(data, facts.to_bytes()) if facts else data
         facts = require_facts(data)
     elif facts := facts or read_run_facts(stored.folder):
         stored.check_own_data(CLOUD, data, facts)

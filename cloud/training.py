@@ -14,7 +14,6 @@ import numpy as np
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
-from hierfl.algorithms.schedule import LearningRateSchedule
 from hierfl.checkpoint.store import RunCheckpoints
 from hierfl.cloud.adaptation import adapt_on_devices
 from hierfl.cloud.evaluation import ModelEvaluation, ModelEvaluator
@@ -130,7 +129,7 @@ class CloudTraining:
         )
         self._strategy = HierarchicalStrategy(
             self._rounds,
-            _choose_schedule(config, initial.model.steepness, self._state.last_result),
+            make_lr_schedule(config, initial.model.steepness),
             on_round=self._on_round_trained,
             on_open=self._on_round_opened,
             should_evaluate=self._evaluator.is_evaluated_by_devices,
@@ -317,16 +316,6 @@ def _choose_aggregation(
         warnings.add,
         state.strategy_state,
     )
-
-
-def _choose_schedule(
-    config: Config, steepness: float, last: RoundResult | None
-) -> LearningRateSchedule:
-    """Return the learning rate schedule; a run begun by an earlier release keeps its schedule."""
-    usual = make_lr_schedule(config)
-    if last is not None and last.lr == float(usual.compute_rate(last.round)):
-        return usual
-    return make_lr_schedule(config, steepness)
 
 
 def _restore_parent_state(config: Config, initial: CloudInitialState) -> ParentState:

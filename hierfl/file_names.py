@@ -1,6 +1,6 @@
 """The names of the files in a run folder and in a node's state folder.
 
-Stored folders of earlier releases have these names, so none can change.
+Stored folders have these names, so none can change.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class RunFiles:
     BEST_WEIGHTS = "best.safetensors"  # with `evaluate.keep_best`
     BEST_DESCRIPTION = "best.json"
     LATEST_WEIGHTS = "latest.safetensors"  # the last saved model of a run that is not finished
-    # Not `WEIGHTS`, which every release would load into a topology's network.
+    # Not `WEIGHTS`, which would be loaded into a topology's network.
     APP_WEIGHTS = "app-model.safetensors"
     FORMER = "former.json"
     DESCENT = "descent.json"  # with `repeat`: the models that the run builds on

@@ -103,7 +103,7 @@ class NodeViewState:
         payload: the bytes between an edge and its devices so far, over the edge's restarts.
         current_edge: the edge at which a device last took part; None: its own.
         away: a device's state while the device takes part at `current_edge`.
-        awaited: whom the node waits for; None if it does not say, as up to 0.3.0.
+        awaited: whom the node waits for; None until it has said so.
         awaited_replies: in a Flower app, the children that have long owed the node an answer.
     """
 

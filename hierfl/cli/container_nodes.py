@@ -18,9 +18,8 @@ from typing import Any, NoReturn
 
 from hierfl.errors import CheckpointMismatchError, ConfigError, PeerRefused, RunFailed, format_error
 from hierfl.file_names import RunFiles
-from hierfl.process.compose_origin import ORIGIN_VARIABLE, ComposeOrigin
+from hierfl.process.compose_origin import ComposeOrigin
 from hierfl.process.container_advice import (
-    COMPOSE_NODE,
     NODE_VARIABLE,
     OUTDATED_FILE_ADVICE,
     is_in_compose,
@@ -41,7 +40,7 @@ def adapt_to_container(command: Callable[..., None]) -> Callable[..., None]:
         if os.getpid() == 1:
             _enter_memory_watch(options.get("name") or options["names"][0], uses_compose)
         is_first_process = NODE_VARIABLE not in os.environ  # others follow with `repeat`
-        os.environ[NODE_VARIABLE] = COMPOSE_NODE if uses_compose else "docker run"
+        os.environ[NODE_VARIABLE] = "1"
         if not uses_compose:  # the user has typed the node's options, so the usual advice applies
             command(**options)
             return
@@ -128,8 +127,6 @@ def _wait_if_outdated() -> Iterator[None]:
     try:
         yield
     except OutdatedProjectError as error:
-        if ORIGIN_VARIABLE not in os.environ:
-            raise
         error.hint = f"{error.hint}\nThis container does nothing until you stop it."
         print(format_error(error), file=sys.stderr, flush=True)
         threading.Event().wait()

@@ -104,7 +104,6 @@ def setup(
         from hierfl.units import join_names
 
         config = load_config(certs_for, sets)
-        changes.check_containers_exist(config, sorted(os.listdir(layout.CERTS_PATH)))
         authority = Path(layout.AUTHORITY_PATH)
         names = distribute_certificates(config, authority, Path(layout.CERTS_PATH))
         print(f"certificates for {join_names(names)} are in their volumes", flush=True)

@@ -97,7 +97,7 @@ def describe_slowest_device(nodes: Mapping[str, NodeCostMetrics]) -> str:
     if times:
         text += f", the others in {format_latency(median(times.values()))} (median)"
     if "gradient_s" not in cost:
-        return f"{text}. It has not reported why; nodes of earlier releases do not."
+        return f"{text}. It has not reported why."
     cause, advice = SLOWNESS_CAUSES[_find_slowness_cause(cost)]
     text += (
         f". It computes for {format_latency(cost['gradient_s'])} in a step, and waits for {cause}."

@@ -73,7 +73,7 @@ def _describe_change(before: RunResult, run: RunResult, settings: list[str]) -> 
     parts += _describe_mixed_code(run)
     is_repetition = not parts
     uses_own_code = _uses_own_code(before) and _uses_own_code(run)
-    if uses_own_code and not (former_code and code):  # as in the runs of early releases
+    if uses_own_code and not (former_code and code):
         parts = [*(parts or ["same settings"]), "code not comparable"]
     elif is_repetition:
         parts = ["same settings and code" if uses_own_code else "same settings"]

@@ -99,7 +99,7 @@ def hash_user_sources(config: Config) -> dict[str, str]:
 
 
 def read_code_record(folder: Path) -> CodeRecord | None:
-    """Return a run's record; None for a run without the user's code, or of an earlier release."""
+    """Return a run's record; None if it has none, as without code of the user's."""
     try:
         stored = json.loads((folder / RunFiles.CODE).read_bytes())
         return CodeRecord(dict(stored["files"]), tuple(stored["changed_on_resume"]))

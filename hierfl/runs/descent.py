@@ -19,6 +19,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
+from hierfl.migrate.descents import migrate_descent
 from hierfl.protocol.typed_json import (
     JsonCount,
     NonNegativeNumber,
@@ -53,7 +54,7 @@ class Descent:
         left: the ids of the cloud's own models that the cloud has abandoned to go on from
             `start_from`.
         loss_accepted_at: `--accept-loss` has given up the other models of runs before this time.
-        is_upgraded: whether the first runs were of a release that did not record their start.
+        has_unknown_start: whether no record tells from which model the first run began.
         start: the id of the last model that the cloud has taken from `start_from`, or has tried.
         start_origin: the id of the first ancestor of that model.
         is_copy: whether the model is a copy that a node has kept aside, or that was rescued.
@@ -65,7 +66,7 @@ class Descent:
     began_at: Timestamp = 0.0
     left: TupleOf[StrictText] = ()
     loss_accepted_at: Timestamp = 0.0
-    is_upgraded: bool = False
+    has_unknown_start: bool = False
     start: StrictText = ""
     start_origin: StrictText = ""
     is_copy: bool = False
@@ -74,7 +75,7 @@ class Descent:
     def from_json(cls, value: object) -> Descent | None:
         """Return the descent in a parsed `to_json`; None if the value is missing or damaged."""
         try:
-            return validate_json_value(cls, value)
+            return validate_json_value(cls, migrate_descent(value))
         except ValueError:
             return None
 
@@ -107,7 +108,7 @@ class TracedModel:
 
     Attributes:
         id: the start of the hash of its shared parameters; "": unknown.
-        descent: None for a model of a single run, or of a release up to 0.10.0.
+        descent: None for a model of a single run, or if the descent is unknown.
         is_repeated: whether the model comes from a run with `repeat`.
     """
 
@@ -148,7 +149,7 @@ class TracedModel:
         """Return what it means for an older model if this model takes its place."""
         if older.id and older.id in (self.id, *self.history.ancestors):
             return Fate.CONTINUED
-        if self.descent is None:  # among models of earlier releases, nothing can be told
+        if self.descent is None:  # of two models without a descent, nothing can be told
             return Fate.CONTINUED if older.descent is None else Fate.LOST
         if self.descent.began_at and self.descent.began_at == older.history.began_at:
             return Fate.CONTINUED  # both are of the same run

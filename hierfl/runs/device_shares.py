@@ -55,7 +55,7 @@ def compute_device_shares(
         return {}
     tree = config.tree
     known = turnout.devices.keys() | samples.keys()
-    # An edge of an earlier release reports nothing, although its devices take part.
+    # Nothing is claimed about a device that has taken part, but is in none of the reports.
     unreported = {name for name in tree.devices if missed.get(name, 0) < turnout.rounds} - known
     total = 0 if unreported else sum(samples.values())
     shares = {}

@@ -1,8 +1,7 @@
 """Keeps users' metrics apart from hierfl's own keys in metrics.jsonl and summary.json.
 
 A record is a line of metrics.jsonl or the summary. A record has all metrics under `metrics`, and
-repeats each metric as a top-level key unless hierfl itself uses that key. Records of earlier
-releases have only the top-level keys.
+repeats each metric as a top-level key unless hierfl itself uses that key.
 """
 
 from __future__ import annotations
@@ -16,9 +15,6 @@ METRICS_KEY = "metrics"
 
 NOISE_SUFFIX = "_noise_std"
 """With differential privacy, NAME + this is the standard deviation of the noise in a metric."""
-
-APP_PREFIX = "app_"
-"""A Flower app's metric with one of the `PREFIXED_NAMES` is also stored with this prefix."""
 
 LINE_KEYS = frozenset(
     {"round", "steps", "wall_s", "train_loss", "lr", "bytes", "quorum", "worst", "wire", "epsilon"}
@@ -38,9 +34,8 @@ SHARED_LINE_KEYS = frozenset(
 )
 """The keys of a line that hierfl uses, but that may also be the name of a user's metric.
 
-Earlier releases allowed metrics with these names. The type distinguishes the two: a metric is
-always a float or null, and hierfl's own value never is. This must hold for each key that is added
-here or to `SHARED_SUMMARY_KEYS`.
+The type distinguishes the two: a metric is always a float or null, and hierfl's own value never is.
+This must hold for each key that is added here or to `SHARED_SUMMARY_KEYS`.
 """
 
 SHARED_SUMMARY_KEYS = frozenset(
@@ -52,40 +47,15 @@ SHARED_SUMMARY_KEYS = frozenset(
 )
 """The keys of a summary that may also be the name of a user's metric; see `SHARED_LINE_KEYS`."""
 
-PREFIXED_NAMES = LINE_KEYS | SUMMARY_KEYS | SHARED_LINE_KEYS | SHARED_SUMMARY_KEYS | {"figures"}
-"""The names that release 0.2.0 stored only with `APP_PREFIX`."""
-
-
-def add_app_aliases(record: MetricsRecord) -> dict[str, Any]:
-    """Return a Flower app's metrics record with aliases like `app_round`, for older programs.
-
-    >>> add_app_aliases({"round": 1, "metrics": {"round": 0.5}})["app_round"]
-    0.5
-    """
-    metrics = record.get(METRICS_KEY, {})
-    aliases = {APP_PREFIX + name: metrics[name] for name in metrics if name in PREFIXED_NAMES}
-    return {**record, **{key: value for key, value in aliases.items() if key not in record}}
-
 
 def get_line_metrics(line: MetricsRecord) -> dict[str, float | None]:
     """Return the user's metrics in a line of metrics.jsonl, by their names."""
-    return _get_metrics(line, LINE_KEYS)
+    return dict(line.get(METRICS_KEY, {}))
 
 
 def get_summary_metrics(summary: MetricsRecord) -> dict[str, float | None]:
     """Return the user's metrics in a summary, by their names."""
-    own_shared_keys = SHARED_SUMMARY_KEYS.intersection(drop_shared_metrics(summary))
-    return _get_metrics(summary, SUMMARY_KEYS | own_shared_keys)
-
-
-def _get_metrics(record: MetricsRecord, own_keys: frozenset[str]) -> dict[str, float | None]:
-    if isinstance(record.get(METRICS_KEY), Mapping):
-        return dict(record[METRICS_KEY])
-    return {
-        name: value
-        for name, value in record.items()
-        if name not in own_keys and (value is None or isinstance(value, int | float))
-    }
+    return dict(summary.get(METRICS_KEY, {}))
 
 
 def drop_shared_metrics(summary: MetricsRecord) -> dict[str, Any]:
@@ -114,14 +84,13 @@ def get_column_name(metric: str) -> str:
 def get_line_columns(line: MetricsRecord) -> dict[str, Any]:
     """Return a line of metrics.jsonl by column name: hierfl's own values, and each metric once."""
     metrics = get_line_metrics(line)
-    aliases = {APP_PREFIX + name for name in metrics.keys() & PREFIXED_NAMES} - metrics.keys()
     columns: dict[str, Any] = {}
     for key, value in line.items():
-        if key == METRICS_KEY and isinstance(value, Mapping):
+        if key == METRICS_KEY:
             columns |= {get_column_name(name): metrics[name] for name in metrics}
         elif key in metrics and key not in LINE_KEYS and not isinstance(value, Mapping):
             columns[get_column_name(key)] = value
-        elif key not in aliases:
+        else:
             columns[key] = value
     return columns
 

@@ -16,9 +16,6 @@ def explain_missing_metric(config: Config) -> str:
     elif config.is_noisy and privacy.metrics_noise is None:
         remedy += " and evaluate.at: devices, without privacy.noise_multiplier"
     elif config.data.validation:
-        remedy = (
-            "let at least three devices of an edge hold out samples, and stay to the end "
-            "(with hierfl 0.4.0 or later: earlier releases cannot mask metrics)"
-        )
+        remedy = "let at least three devices of an edge hold out samples, and stay to the end"
     at_cloud = "put test data into the cloud's data.root"
     return f"this run has no metric: for one, {' or '.join(filter(None, [remedy, at_cloud]))}"

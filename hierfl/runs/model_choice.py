@@ -16,6 +16,7 @@ from typing import Any
 
 from hierfl.config.paths import COMMON_MODEL_FOLDER, prefers_best_model, resolve_model_file
 from hierfl.file_names import RunFiles
+from hierfl.migrate.run_models import derive_model_round
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.adaptation_record import ADAPTATION_KEY, MODEL_PHRASES, parse_adaptation_record
 from hierfl.runs.adapted_folder import read_held_kind
@@ -65,8 +66,7 @@ class ModelChoice:
         with suppress(OSError, ValueError, KeyError, TypeError):
             description = (self.folder / self.file).with_suffix(".json")
             return int(json.loads(description.read_bytes())["round"])
-        summary = read_summary_or_empty(self.folder)  # runs of 0.1.0 have no such description
-        return _get_best_entry(summary).get("round") if self.is_best else summary.get("rounds")
+        return derive_model_round(self.folder / self.file, read_summary_or_empty(self.folder))
 
     def describe(self, name: str | None = None) -> str:
         """Return a phrase such as "the best model of runs/a, after round 3".

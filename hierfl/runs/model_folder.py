@@ -81,7 +81,7 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
         facts: the facts about all nodes' data.
         run_info: what else is known of the run, with the keys `RUN_INFO_KEYS`.
     """
-    stored_facts = json.loads(facts.to_bytes(with_profile=True))
+    stored_facts = json.loads(facts.to_bytes())
     for key in ("inputs", "targets"):
         if (moments := getattr(facts, key)) is not None:
             stored_facts[key] = {"mean": moments.mean, "deviation": moments.deviation().tolist()}

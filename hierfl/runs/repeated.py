@@ -198,7 +198,7 @@ def read_previous_facts(config: Config, out: Path) -> Facts | None:
 def read_run_facts(run: Path) -> Facts | None:
     """Return the data statistics in a run's facts.json; None if missing or unreadable."""
     try:
-        return Facts.from_bytes((run / RunFiles.FACTS).read_bytes())
+        return Facts.from_bytes((run / RunFiles.FACTS).read_bytes(), is_stored=True)
     except (OSError, PayloadError):
         return None
 

@@ -164,14 +164,14 @@ def list_result_warnings(folder: Path, summary: Mapping[str, Any] | None) -> lis
 
     Args:
         folder: the run folder.
-        summary: the content of summary.json, of any release; None: the run is not finished.
+        summary: the content of summary.json; None: the run is not finished.
     """
     if summary is None:
         lines = [*_read_kept_warnings(folder).values()]
     elif isinstance(summary.get("warnings"), list | tuple):
         lines = [str(line) for line in summary["warnings"]]
-    else:  # releases up to 0.9.0 have stored no list
-        lines = derive_summary_warnings(folder, summary)
+    else:  # there are none, and a user's metric may have the key
+        lines = []
     return [*map(escape_unprintable, lines)]
 
 

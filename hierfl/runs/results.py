@@ -13,6 +13,7 @@ from hierfl.config.sections import METRIC_MODES
 from hierfl.encoding import format_path
 from hierfl.errors import ConfigError, HierflError, IncompatibleReleaseError
 from hierfl.file_names import RunFiles
+from hierfl.migrate.run_results import add_warning_list
 from hierfl.quoting import quote_shell_path
 from hierfl.runs import strict_json
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage, describe_coverage_gap
@@ -20,7 +21,7 @@ from hierfl.runs.device_shares import DeviceShare, read_device_shares
 from hierfl.runs.metric_keys import METRICS_KEY, get_column_name, get_line_columns, get_line_metrics
 from hierfl.runs.node_table import NodeTable, read_node_table
 from hierfl.runs.pandas_import import import_pandas
-from hierfl.runs.result_warnings import list_result_warnings
+from hierfl.runs.result_warnings import derive_summary_warnings, list_result_warnings
 from hierfl.runs.strict_json import get_network_bytes
 from hierfl.units import format_metric
 
@@ -224,7 +225,7 @@ class RunResult:
 
     @property
     def network_bytes(self) -> Mapping[str, int]:
-        """The IP bytes of each link over the run so far; empty for a run of 0.4.0 or earlier."""
+        """The IP bytes of each link over the run so far; empty if they are unknown."""
         return get_network_bytes(self.summary or (self.metrics[-1] if self.metrics else {}))
 
     @property
@@ -404,7 +405,7 @@ def read_summary(file: Path) -> Mapping[str, Any] | None:
         return None
     if (summary := strict_json.parse_summary(data)) is None:
         raise ConfigError("", f"{file} is damaged", "Remove this file to read the rest of the run.")
-    return summary
+    return add_warning_list(summary, lambda: derive_summary_warnings(file.parent, summary))
 
 
 def _read_optional_file(file: Path) -> bytes | None:

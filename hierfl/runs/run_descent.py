@@ -45,8 +45,8 @@ def is_new_start(start: Path, last: Path) -> bool:
         return False
     if given.origin == own.history.start_origin and not given.history.is_copy:
         return False
-    # Releases up to 0.10.0 have not recorded whether their first run began with that model.
-    if given.descent is None and (own.descent is None or own.descent.is_upgraded):
+    # Without records, the cloud's first run may have begun with that very model.
+    if given.descent is None and (own.descent is None or own.descent.has_unknown_start):
         return False
     # A model that was given up can still be chosen.
     own = replace(own, descent=replace(own.history, left=(), loss_accepted_at=0.0))
@@ -115,13 +115,13 @@ def _derive_descent(start: Path | None, runs: list[Path]) -> Descent:
     last = find_last_model(runs[0].parent) if runs else None
     continued: list[Path] = []
     if start and last and last.parent in runs and start.parent.resolve() == last.parent.resolve():
-        # The later runs have failed or were worse. Earlier releases have left only their folders.
+        # The later runs have failed or were worse. Without a descent, the folders tell the past.
         continued = runs if parent.descent is None else runs[runs.index(last.parent) :]
     ancestors = _list_unique([*history.ancestors, *_list_model_ids(continued), parent.id])
     left = _list_unique([*history.left, *_list_model_ids(runs if last and not continued else [])])
     surplus = max(0, len(ancestors) - MAX_ANCESTORS)
     recent = filter(None, map(read_run_descent, continued))
-    is_untraced = not history.began_at  # the parent is of a release up to 0.10.0
+    continues_untraced_model = not history.began_at and bool(continued or history.is_copy)
     earlier_runs = history.runs if parent.is_repeated else 0
     return Descent(
         ancestors=(*ancestors[:1], *ancestors[1 + surplus :]),
@@ -130,7 +130,7 @@ def _derive_descent(start: Path | None, runs: list[Path]) -> Descent:
         began_at=time.time(),
         left=tuple(model_id for model_id in left if model_id not in ancestors)[-MAX_LEFT_MODELS:],
         loss_accepted_at=max(descent.loss_accepted_at for descent in (history, *recent)),
-        is_upgraded=history.is_upgraded or (is_untraced and bool(continued or history.is_copy)),
+        has_unknown_start=history.has_unknown_start or continues_untraced_model,
         start=history.start if continued else parent.id,
         start_origin=history.start_origin if continued else parent.origin,
     )

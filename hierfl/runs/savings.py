@@ -32,7 +32,7 @@ def choose_payload_baseline(record: Mapping[str, Any], *, is_app: bool) -> Paylo
     """Return the baseline for a summary or a line of metrics.jsonl."""
     if is_app:
         plain = get_bytes_by_link(record, "plain_bytes")
-        # Releases up to 0.9.0 count only float32, also for messages that hierfl has added.
+        # If the plain payload is unknown, float32 stands in only if hierfl has added no messages.
         has_votes = read_vote_counts(record.get("optimizer_votes")).steps > 0
         is_summary = "model_sha256" in record
         has_edge_rounds = record.get("steps") != record.get("rounds" if is_summary else "round")

@@ -111,7 +111,7 @@ def read_status(run: Path) -> dict[str, Any]:
     if state == "stopped" and (error := read_failure(run)):
         extra_fields["error"] = error
     lock = run.parent / RunFiles.REPEAT_LOCK
-    # Up to 0.5.0, clouds have no such file, and another user's lock cannot be tested.
+    # A lock that is missing or belongs to another user cannot be tested.
     if os.access(lock, os.W_OK) and list_runs(run.parent)[-1:] == [run]:
         extra_fields["cloud_running"] = running or find_lock_holder(lock) is not None
     pause = parse_status(run / RunFiles.PAUSE)

@@ -14,6 +14,7 @@ from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, PayloadError
 from hierfl.file_names import RunFiles
 from hierfl.migrate.run_config import make_format_header
+from hierfl.migrate.run_models import find_describing_run
 from hierfl.runs.repeated import read_run_facts
 
 STORED_CONFIG_KEYS = {"name", "seed", "task", "model", "data"}
@@ -47,11 +48,9 @@ def read_stored_model(path: Path) -> StoredModel | None:
     file = resolve_model_file(path)
     if (description := find_model_description(file)) is not None:
         return StoredModel(file, *parse_model_json(description))
-    # Runs of 0.1.0 have no model.json.
-    config_file = file.with_name(RunFiles.CONFIG)
-    is_of_run = file.name in (RunFiles.WEIGHTS, RunFiles.BEST_WEIGHTS) and config_file.is_file()
-    if is_of_run and (facts := read_run_facts(file.parent)) is not None:
-        return StoredModel(file, load_config(config_file), facts)
+    run = find_describing_run(file)
+    if run is not None and (facts := read_run_facts(run)) is not None:
+        return StoredModel(file, load_config(run / RunFiles.CONFIG), facts)
     return None
 
 
@@ -78,7 +77,7 @@ def parse_model_json(file: Path) -> tuple[Config, Facts]:
                     "mean": stored_facts[key]["mean"],
                     "m2": np.square(deviation).tolist(),
                 }
-        facts = Facts.from_bytes(json.dumps(stored_facts).encode())
+        facts = Facts.from_bytes(json.dumps(stored_facts).encode(), is_stored=True)
     except OSError as error:
         raise ConfigError("MODEL", f"{file} cannot be read: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, PayloadError) as error:

@@ -7,18 +7,18 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Annotated, Any, NoReturn
 
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, model_validator
 
+from hierfl.migrate.run_results import migrate_metrics_line, migrate_summary
 from hierfl.runs.metric_keys import drop_shared_metrics
 
 StoredCount = Annotated[int, Field(ge=0, lt=1 << 63)]
 StoredNumber = Annotated[float, Field(allow_inf_nan=False)]
 BytesByLink = dict[str, StoredCount]
-StoredMetrics = dict[str, StoredNumber | None] | StoredNumber | None
-"""The type of the key `metrics`; in a stored record, a metric may have this name."""
+StoredMetrics = dict[str, StoredNumber | None]
 _BYTES_BY_LINK = TypeAdapter(BytesByLink)
 REQUIRED_LINKS = frozenset(("device_up", "device_down", "edge_up", "edge_down"))
 
@@ -33,7 +33,7 @@ class _MetricsLineSchema(_StrictRecord):
     wall_s: Annotated[StoredNumber, Field(ge=0)]
     bytes: BytesByLink
     quorum: dict[str, StoredCount] | None = None
-    metrics: StoredMetrics = None
+    metrics: StoredMetrics = {}
 
 
 class _EventLineSchema(_StrictRecord):
@@ -57,7 +57,7 @@ class _SummarySchema(_StrictRecord):
     failures: dict[str, str] = {}
     messages_down: StoredCount | None = None
     worse_than_former: _WorseModelSchema | None = None
-    metrics: StoredMetrics = None
+    metrics: StoredMetrics = {}
 
     @model_validator(mode="before")
     @classmethod
@@ -67,7 +67,7 @@ class _SummarySchema(_StrictRecord):
 
 def parse_metrics_line(data: bytes) -> dict[str, Any] | None:
     """Parse and validate a line of metrics.jsonl; return None if the line is damaged."""
-    row = _require_all_links(_parse_and_validate(data, _MetricsLineSchema))
+    row = _require_all_links(_parse_and_validate(data, _MetricsLineSchema, migrate_metrics_line))
     return row if all(map(_is_in_range, (row or {}).values())) else None
 
 
@@ -78,11 +78,11 @@ def parse_event_line(data: bytes) -> dict[str, Any] | None:
 
 def parse_summary(data: bytes) -> dict[str, Any] | None:
     """Return the content of summary.json; None if it is damaged."""
-    return _require_all_links(_parse_and_validate(data, _SummarySchema))
+    return _require_all_links(_parse_and_validate(data, _SummarySchema, migrate_summary))
 
 
 def get_network_bytes(record: Mapping[str, Any]) -> dict[str, int]:
-    """Return the IP bytes by link in a line or a summary; {} if it has none, as up to 0.4.0."""
+    """Return the IP bytes by link in a line or a summary; {} if it has none."""
     return get_bytes_by_link(record, "network_bytes")
 
 
@@ -94,14 +94,20 @@ def get_bytes_by_link(record: Mapping[str, Any], key: str) -> dict[str, int]:
         return {}
 
 
-def _parse_and_validate(data: bytes, schema: type[_StrictRecord]) -> dict[str, Any] | None:
+def _parse_and_validate(
+    data: bytes,
+    schema: type[_StrictRecord],
+    migrate: Callable[[dict[str, Any]], dict[str, Any]] = dict,
+) -> dict[str, Any] | None:
     try:
         parsed = json.loads(data, parse_constant=_refuse_non_finite)
-        schema.model_validate(parsed)
+        if not isinstance(parsed, dict):
+            return None
+        record = migrate(parsed)
+        schema.model_validate(record)
     except (ValueError, RecursionError):
         return None
-    assert isinstance(parsed, dict)
-    return parsed
+    return record
 
 
 def _is_in_range(value: object) -> bool:

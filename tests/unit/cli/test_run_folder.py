@@ -160,7 +160,7 @@ def test_an_app_that_starts_anew_does_not_keep_an_earlier_format(tmp_path: Path)
     app = make_paths_absolute(load_config(None, ["app=mine"]))
     file = claim(app, tmp_path) / "config.yaml"
     written = file.read_text()
-    file.write_text(app.to_yaml({"format": 4, "release": "0.5.0"}))
+    file.write_text(app.to_yaml("0.5.0").replace("format: 9", "format: 4"))
     claim(app, tmp_path)
     assert file.read_text() == written
 

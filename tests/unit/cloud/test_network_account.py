@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from hierfl.cloud.network_account import NetworkAccount
 from hierfl.config import load_config
 from hierfl.link import link_pb2 as pb
@@ -24,10 +22,9 @@ def test_reports_count_once_and_a_resumed_run_goes_on() -> None:
     assert not account.is_estimate
 
 
-@pytest.mark.parametrize(("revision", "last_line"), [(6, {}), (7, {"round": 3})])
-def test_what_an_earlier_release_has_not_counted_is_estimated(revision, last_line) -> None:
+def test_rounds_that_were_not_counted_are_estimated() -> None:
     meter = NetworkMeter({"east": "edge"})
-    meter.add_call(pb.Hello(name="east", revision=revision), "peer", False, (5.0, 5.0))
+    meter.add_call(pb.Hello(name="east"), "peer", False, (5.0, 5.0))
     account = NetworkAccount(load_config(None), meter)
-    account.resume_from(last_line)
+    account.resume_from({"round": 3})
     assert account.is_estimate and min(account.count_bytes(PAYLOAD, PAYLOAD).values()) > 1000

@@ -78,15 +78,6 @@ def test_a_cloud_that_is_started_by_hand_keeps_its_folder_but_can_sit_out(load, 
     assert "log.csv" in remark
 
 
-def test_a_run_of_an_earlier_release_keeps_its_test_samples(load, on_hub, tmp_path, monkeypatch):
-    monkeypatch.setattr("hierfl.cloud.own_data.has_trained_checkpoint", lambda out: True)
-    (tmp_path / "run").mkdir()
-    (tmp_path / "run/config.yaml").write_text("release: 0.10.0")
-    assert len(load().test) == 20
-    (tmp_path / "run/config.yaml").write_text("release: 0.11.0")
-    assert load().test is None
-
-
 @pytest.mark.parametrize(
     ("root", "data", "nodes", "folder"),
     [

@@ -103,7 +103,7 @@ def test_devices_on_one_machine_need_the_cores_for_larger_batches(monkeypatch, c
 
 
 def test_no_advice_if_a_time_or_a_process_is_unknown():
-    assert advise([0, *MIXED_S[1:]]) is None  # a device of an earlier release
+    assert advise([0, *MIXED_S[1:]]) is None  # a device that does not report its steps
     assert advise(MIXED_S, shares_process=True) is None
 
 

@@ -165,7 +165,7 @@ def test_the_status_of_repeated_runs_says_when_the_cloud_is_gone(tmp_path: Path)
     (run / "summary.json").write_text("{}")
     state.pause("run 2")
     StatusFileWriter(state, run)._write_file()
-    assert "cloud_running" not in read_status(run), "a cloud of an earlier release has no lock"
+    assert "cloud_running" not in read_status(run), "without a lock, nothing is known"
     command = [sys.executable, "-c", HOLD_REPEAT_LOCK, str(tmp_path / ".repeat.lock")]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as cloud:
         assert cloud.stdout and cloud.stdout.readline()

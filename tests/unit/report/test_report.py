@@ -134,10 +134,12 @@ def test_the_result_names_the_round_of_an_earlier_evaluation(runs: list[Path]) -
     assert describe_result([replace(unfinished, metrics=Metrics([]))]) == "No round is done yet."
 
 
-def test_absent_nodes_are_named_below_the_result(runs: list[Path]) -> None:
+def test_a_warning_is_shown_below_the_result(runs: list[Path]) -> None:
     whole = load_run_result(runs[0])
     absences = "absent: west with its 3 devices in 2 of 3 rounds"
-    text = render_report([replace(whole, summary={**(whole.summary or {}), "absences": absences})])
+    text = render_report(
+        [replace(whole, summary={**(whole.summary or {}), "warnings": [absences]})]
+    )
     assert absences in text.partition("<svg")[0]
 
 

@@ -61,8 +61,7 @@ def test_the_error_names_the_owner_of_a_lock(tmp_path: Path) -> None:
         pass
 
 
-def test_the_lock_is_compatible_with_earlier_releases(tmp_path: Path) -> None:
-    """They call flock(2) themselves, and read the owner's id."""
+def test_the_lock_is_a_plain_flock_with_the_owners_id(tmp_path: Path) -> None:
     file = tmp_path / ".lock"
     with file.open("w", encoding="utf-8") as earlier:
         json.dump({"pid": 7, "host": socket.gethostname()}, earlier)

@@ -1,4 +1,4 @@
-"""A user's metric may have any name, in the files of this release and of earlier ones."""
+"""A user's metric may have any name."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from dataclasses import fields
 
 import pytest
 
-from hierfl.cloud.metrics import RoundMetrics, Summary, figures_in
+from hierfl.cloud.metrics import RoundMetrics, Summary
 from hierfl.cloud.views.page.content import render_charts
 from hierfl.config import make_config
 from hierfl.report.page import render_report
 from hierfl.runs import metric_keys
-from hierfl.runs.metric_keys import add_app_aliases, get_column_name, get_final_columns
+from hierfl.runs.metric_keys import get_column_name, get_final_columns
 from hierfl.runs.results import load_run_result
 from hierfl.runs.status import read_status
 
@@ -58,7 +58,7 @@ def test_a_metric_with_the_name_of_an_own_key_changes_nothing_else(tmp_path, nam
     run = write_run(tmp_path, line, summary)
     column = get_column_name(name)
     assert not run.damaged
-    assert figures_in(line) == metrics
+    assert metric_keys.get_line_metrics(line) == metrics
     assert run.metrics.last(column) == run.metrics.last(f"metrics.{name}") == 0.8125
     assert run.curve("round", column) == ([1.0], [0.8125])
     assert get_final_columns(run.summary)[column] == 0.8125
@@ -67,28 +67,13 @@ def test_a_metric_with_the_name_of_an_own_key_changes_nothing_else(tmp_path, nam
     assert not read_status(tmp_path).keys() & metric_keys.SHARED_SUMMARY_KEYS
 
 
-@pytest.mark.some(2)
-@pytest.mark.parametrize("value", [0.8125, None])
-@pytest.mark.parametrize("name", sorted(SHARED_KEYS - {"float32"} | {"metrics"}))
-def test_flat_metrics_of_earlier_releases_are_read(tmp_path, name, value):
-    line, summary = make_records({})
-    run = write_run(tmp_path, {**line, name: value}, {**summary, name: value})
-    assert not run.damaged
-    assert run.metrics.column(name) == [value]
-    assert figures_in(run.metrics[0]) == {name: value}
-    assert metric_keys.get_summary_metrics(run.summary) == {name: value}
-    assert run.summary[name] == value
-    assert "failed:" not in render_report([run])
-    assert not read_status(tmp_path).keys() & metric_keys.SHARED_SUMMARY_KEYS
-
-
 def test_an_app_has_both_its_failures_and_a_metric_of_that_name(tmp_path):
     metrics = {"failures": 0.5, "float32": 0.25}
     records = make_records(metrics, {"float32": LINKS}, {"failures": {"pi": "no data"}})
-    run = write_run(tmp_path, *map(add_app_aliases, records))
+    run = write_run(tmp_path, *records)
     assert read_status(tmp_path)["failures"] == {"pi": "no data"}
     assert run.summary["metrics"] == metrics
-    assert run.metrics.last("failures") == run.metrics.last("app_failures") == 0.5
+    assert run.metrics.last("failures") == 0.5
     assert run.metrics.last("float32") == LINKS
     usual = {"round", "steps", "wall_s", "train_loss", "lr"}
     assert set(run.metrics.names()) - usual == {"failures", "metrics.float32"}

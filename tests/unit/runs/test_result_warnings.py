@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from hierfl.runs.result_warnings import OVERFLOW_WARNING, ResultWarnings, list_result_warnings
+from hierfl.runs.result_warnings import (
+    OVERFLOW_WARNING,
+    ResultWarnings,
+    derive_summary_warnings,
+    list_result_warnings,
+)
 
 
 def test_a_warning_is_shown_and_kept_once_with_its_first_place(tmp_path):
@@ -47,7 +52,7 @@ def test_a_damaged_file_has_no_warnings(tmp_path, content):
     assert list_result_warnings(tmp_path, None) == []
 
 
-def test_a_summary_of_an_earlier_release_gives_its_scattered_warnings(tmp_path):
+def test_the_keys_of_a_summary_imply_warnings(tmp_path):
     summary = {
         "rounds": 2,
         "warnings": 0.5,  # a user's metric
@@ -56,7 +61,7 @@ def test_a_summary_of_an_earlier_release_gives_its_scattered_warnings(tmp_path):
         "failures": {"pi-2": "no memory"},
         "unchanged": ["head.bias"],
     }
-    assert list_result_warnings(tmp_path, summary) == [
+    assert derive_summary_warnings(tmp_path, summary) == [
         "the model returns probabilities",
         "pi-1 missed a round",
         "pi-2 failed: no memory",
@@ -70,12 +75,12 @@ def test_a_summary_of_an_earlier_release_gives_its_scattered_warnings(tmp_path):
 )
 def test_a_damaged_key_leaves_the_other_warnings(tmp_path, key, value):
     summary = {"failures": {"a": "full"}, "unchanged": 3, key: value}
-    assert list_result_warnings(tmp_path, summary) == ["a failed: full"]
+    assert derive_summary_warnings(tmp_path, summary) == ["a failed: full"]
 
 
 def test_failed_nodes_take_few_lines(tmp_path):
     failures = {"a": "full", "b": "full"} | {f"pi-{n}": f"no file {n}" for n in range(200)}
-    lines = list_result_warnings(tmp_path, {"rounds": 1, "failures": failures})
+    lines = derive_summary_warnings(tmp_path, {"rounds": 1, "failures": failures})
     assert lines[0] == "a, b failed: full"
     assert len(lines) == 6 and "other reasons" in lines[-1]
 
