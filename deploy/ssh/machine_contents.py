@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from posixpath import basename, dirname
 
-from hierfl.deploy.ssh.earlier_deployments import (
+from hierfl.deploy.ssh.federation_identity import FederationIdentity
+from hierfl.deploy.ssh.host_listing import HostListing
+from hierfl.deploy.ssh.inventory import HostPaths, InventoryHost
+from hierfl.deploy.ssh.machine_owner import MachineOwner
+from hierfl.deploy.ssh.machine_record import MachineRecord
+from hierfl.deploy.ssh.record_recovery import (
     find_earlier_user,
     record_earlier_files,
     record_earlier_results,
     record_installed_federation,
     record_unassigned_node_results,
 )
-from hierfl.deploy.ssh.federation_identity import FederationIdentity
-from hierfl.deploy.ssh.host_listing import HostListing
-from hierfl.deploy.ssh.inventory import HostPaths, InventoryHost
-from hierfl.deploy.ssh.machine_owner import MachineOwner
-from hierfl.deploy.ssh.machine_record import MachineRecord
 from hierfl.deploy.ssh.ssh import RemoteShell
 
 
