@@ -23,19 +23,19 @@ from pathlib import Path
 
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.config.addresses import is_loopback, split_address
-from hierfl.config.digest import hash_run_values
 from hierfl.config.hosts import can_use_any_gpu, list_process_nodes, list_process_roles
 from hierfl.deploy.launcher.supervisor import NodePlacement
 from hierfl.errors import ConfigError, DataError, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.limits import MAX_OUTPUT_BYTES
+from hierfl.migrate.job_markers import migrate_job_marker
 from hierfl.process import slurm
 from hierfl.process.core_shares import build_share_environment
 from hierfl.process.manager import quote_log_lines
 from hierfl.process.ports import PortReservations
 from hierfl.process.program import PythonProgram
 from hierfl.process.slurm import SlurmMachine
-from hierfl.runs.folder import report_write_errors
+from hierfl.runs.folder import describe_config_changes, report_write_errors
 from hierfl.units import format_count
 
 JOB_MARKER_FILE = ".job"
@@ -58,25 +58,29 @@ def find_requeued_run(config: Config, out: Path | None) -> Path | None:
     """
     if slurm.is_requeued():
         for folder in [out] if out else sorted(Path("runs").glob(f"{config.name}-*")):
-            with suppress(OSError):
-                if (folder / JOB_MARKER_FILE).read_bytes() == _format_job_marker(config):
-                    status = "is finished" if (folder / RunFiles.SUMMARY).exists() else "is resumed"
-                    print(
-                        f"job {slurm.get_job_id()} was requeued: {folder} {status}", file=sys.stderr
-                    )
-                    return folder
+            if _is_own_run(config, folder):
+                status = "is finished" if (folder / RunFiles.SUMMARY).exists() else "is resumed"
+                print(f"job {slurm.get_job_id()} was requeued: {folder} {status}", file=sys.stderr)
+                return folder
     return None
 
 
-def write_job_marker(config: Config, out: Path) -> None:
+def _is_own_run(config: Config, folder: Path) -> bool:
+    """Return whether this job has marked a run folder, and the run has these settings."""
+    with suppress(OSError, ConfigError):
+        job = migrate_job_marker((folder / JOB_MARKER_FILE).read_bytes()).strip()
+        # One job may start several runs.
+        return job == slurm.get_job_id().encode() and not describe_config_changes(
+            config, folder / RunFiles.CONFIG
+        )
+    return False
+
+
+def write_job_marker(out: Path) -> None:
     """Mark a run folder for `find_requeued_run`; do nothing outside a Slurm job."""
     if slurm.get_job_id():
         with report_write_errors(out):
-            (out / JOB_MARKER_FILE).write_bytes(_format_job_marker(config))
-
-
-def _format_job_marker(config: Config) -> bytes:
-    return f"{slurm.get_job_id()} {hash_run_values(config)}\n".encode()
+            (out / JOB_MARKER_FILE).write_bytes(f"{slurm.get_job_id()}\n".encode())
 
 
 # -- who runs where --------------------------------------------------------------------------------

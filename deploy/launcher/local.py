@@ -104,7 +104,7 @@ def run_local(
         return (is_adapting and CLOUD not in dead) or _can_continue_without(placed, dead)
 
     earlier_model_time = _read_model_time(out)  # a finished run can be extended
-    write_job_marker(config, out)
+    write_job_marker(out)
     restart = config.restart == "always"
     with slurm.requeue_at_time_limit():
         # Repeats only if a Slurm job has lost a machine: all nodes are then placed anew.

@@ -110,11 +110,14 @@ def test_a_command_started_by_srun_stays_on_its_machine(monkeypatch: pytest.Monk
 def test_a_job_continues_only_its_own_run(monkeypatch: pytest.MonkeyPatch) -> None:
     config, out = load_config(None), Path("runs", "demo-20261225-120000")
     out.mkdir(parents=True)
-    write_job_marker(config, out)
+    (out / "config.yaml").write_text(config.to_yaml())
+    write_job_marker(out)
     assert find_requeued_run(config, out) is None, "it has not been requeued"
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
     assert find_requeued_run(config, out) == find_requeued_run(config, None) == out
     assert find_requeued_run(load_config(None, ["seed=2"]), None) is None
+    (out / ".job").write_text(f"7 {'0' * 64}\n")  # as up to 0.12.0
+    assert find_requeued_run(config, out) == out
     monkeypatch.setenv("SLURM_JOB_ID", "8")
     assert find_requeued_run(config, out) is None
 
