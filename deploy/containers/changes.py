@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
@@ -18,10 +17,11 @@ from hierfl.config import CLOUD, Config, Security, load_config
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.kept_settings import restore_derived_values, restore_kept_settings
 from hierfl.deploy.containers import layout
-from hierfl.deploy.containers.fixed_settings import hash_fixed_settings
-from hierfl.deploy.containers.project import ComposeProject, list_container_roles
+from hierfl.deploy.containers.fixed_settings import hash_fixed_settings, list_added_extras
+from hierfl.deploy.containers.project import ComposeProject
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
+from hierfl.migrate.compose_files import migrate_setting_hashes
 from hierfl.planning.plan import resolve_config
 from hierfl.process.compose_origin import (
     ComposeOrigin,
@@ -83,8 +83,9 @@ def check_project_unchanged(topology: Path, overrides: Sequence[str]) -> None:
     config = load_config(topology, overrides)
     project = ComposeProject(config, topology, overrides)
     hashes = hash_fixed_settings(project)
+    stored_hashes = migrate_setting_hashes(origin.hashes, list_added_extras(config))
     problems = []
-    if changed := sorted({name for name, _ in hashes.items() ^ origin.hashes.items()}):
+    if changed := sorted({name for name, _ in hashes.items() ^ stored_hashes.items()}):
         problems.append(f"the compose file is older than the topology's {join_names(changed)}")
     run = Path(layout.STATE_PATH, config.name)
     if differences := _list_run_differences(config, run):
@@ -96,26 +97,6 @@ def check_project_unchanged(topology: Path, overrides: Sequence[str]) -> None:
             needs_new_file=bool(changed),
             containers=project.roles,
         )
-
-
-def check_containers_exist(config: Config, containers: Sequence[str]) -> None:
-    """Check that a topology's nodes match the names of the containers.
-
-    The names are all that a compose file of hierfl 0.8.0 tells about its topology.
-
-    Raises:
-        OutdatedProjectError: if the run cannot begin with these containers.
-    """
-    missing = [name for name in list_container_roles(config) if name not in containers]
-    known = {*config.tree.names, *config.hosts}
-    if removed := [name for name in containers if name not in known]:
-        problem = f"the compose file has {join_names(removed)}, but the topology does not"
-        raise OutdatedProjectError(problem, None, needs_new_file=True)
-    if missing:
-        problem = f"the compose file has no container for {join_names(missing)}"
-        if config.quorum.devices == config.quorum.edges == 1 and not config.tree.min_children:
-            raise OutdatedProjectError(problem, None, needs_new_file=True)
-        print(f"warning: {problem}; run `hierfl compose` again", file=sys.stderr)
 
 
 def format_restart_commands(run: Path | None, needs_new_file: bool = False) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+from hierfl.config import Config
 from hierfl.config.boards import list_gateways
 from hierfl.config.read import apply_set_options, read_raw_config
 from hierfl.config.user_modules import iter_module_references
@@ -16,6 +17,11 @@ from hierfl.shipping.data_owners import has_only_public_data
 from hierfl.shipping.requirements import ALL_ROLES, get_pretrained_name, list_extra_rules
 
 _PATH_KEYS = ("folder", "start_from", "data.root", "app.path", "security.certs", "security.revoked")
+
+
+def list_added_extras(config: Config) -> list[str]:
+    """Return the extras of hierfl that a topology needs and the image lacks, sorted."""
+    return sorted({rule.extra for rule in list_extra_rules(config, ALL_ROLES)} - IMAGE_EXTRAS)
 
 
 def hash_fixed_settings(project: ComposeProject) -> dict[str, str]:
@@ -32,7 +38,6 @@ def hash_fixed_settings(project: ComposeProject) -> dict[str, str]:
         raw["app"] = {"path": raw["app"]}
     dataset = config.data.dataset.name or "files"
     node_config = config.app.node_config if config.app else {}
-    extras = {rule.extra for rule in list_extra_rules(config, ALL_ROLES)}
     modules = {module for module, _ in iter_module_references(config)}
     reader = {} if config.data.dataset.name else dict(config.data.dataset.reader[1])
     data_files = [reader.get(key) for key in ("files", "folder", "test")]
@@ -54,7 +59,7 @@ def hash_fixed_settings(project: ComposeProject) -> dict[str, str]:
         # They decide which files among the code are data, which no export may hold.
         "data files": bool(modules) and not has_only_public_data(config) and data_files,
         "include_files": config.include_files is not None and [config.include_files],
-        "packages": sorted(extras - IMAGE_EXTRAS),
+        "packages": list_added_extras(config),
         "private settings": sorted(project.with_own_settings),
         "security.insecure": config.security.insecure,
         "data.dataset": not config.data.root and dataset not in IMAGE_DATASETS and dataset,

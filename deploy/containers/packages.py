@@ -23,6 +23,7 @@ from hierfl.deploy.resolver import (
     format_pins,
 )
 from hierfl.errors import ConfigError, RunFailed
+from hierfl.migrate.compose_files import migrate_extras
 from hierfl.package_paths import SOURCE_DIR
 from hierfl.shipping.requirements import parse_requirements
 
@@ -111,7 +112,7 @@ def _expand_extras(texts: Sequence[str]) -> list[Requirement]:
     for requirement in parse_requirements(texts):
         # In an index, the name hierfl may be another project's.
         if requirement.name == "hierfl":
-            for extra in sorted(requirement.extras):
+            for extra in migrate_extras(sorted(requirement.extras)):
                 requirements += _expand_extras(_read_extra(extra))
         elif requirement.marker is None or requirement.marker.evaluate():
             requirements.append(requirement)

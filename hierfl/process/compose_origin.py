@@ -17,7 +17,7 @@ ORIGIN_VARIABLE = "HIERFL_COMPOSE"
 
 @dataclass(frozen=True)
 class ComposeOrigin:
-    """The value of `ORIGIN_VARIABLE`; the defaults stand for a file of 0.8.0 or before.
+    """The value of `ORIGIN_VARIABLE`, which leaves out the fields that have their defaults.
 
     Attributes:
         command: the shell command that writes the file again; "" if the command holds a secret.

@@ -16,9 +16,6 @@ from hierfl.process.compose_origin import ORIGIN_VARIABLE
 NODE_VARIABLE = "HIERFL_CONTAINER_NODE"
 """Set in the processes of a container that runs a node, and not a command such as `init`."""
 
-COMPOSE_NODE = "compose"
-"""The value of `NODE_VARIABLE` if a file of `hierfl compose` has started the node."""
-
 SHARED_MEMORY_SIZE = "8g"
 """The size of a node's /dev/shm, in which a DataLoader's workers hand over their batches.
 
@@ -73,7 +70,7 @@ def is_in_container() -> bool:
 
 def is_in_compose() -> bool:
     """Return whether a file of `hierfl compose` has started this container."""
-    return ORIGIN_VARIABLE in os.environ or os.environ.get(NODE_VARIABLE) == COMPOSE_NODE
+    return ORIGIN_VARIABLE in os.environ
 
 
 def has_mdns_name(text: str) -> bool:

@@ -1,8 +1,11 @@
 """What the containers say when the topology no longer fits their compose file or their volumes."""
 
+import json
+import os
 import re
 import shutil
 import subprocess
+from contextlib import nullcontext
 from pathlib import Path
 from string import Template
 
@@ -13,12 +16,11 @@ from hierfl.config import load_config
 from hierfl.deploy.containers import layout
 from hierfl.deploy.containers.changes import (
     OutdatedProjectError,
-    check_containers_exist,
     check_project_unchanged,
 )
 from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.planning.plan import resolve_config
-from hierfl.process.compose_origin import ORIGIN_VARIABLE
+from hierfl.process.compose_origin import ORIGIN_VARIABLE, hash_text
 from hierfl.process.container_advice import NODE_VARIABLE
 from hierfl.runs.folder import claim_run_folder
 
@@ -171,20 +173,24 @@ def test_a_command_with_a_secret_is_not_printed(compose):
     assert "MARK" not in hint
 
 
-def test_a_file_of_an_earlier_release_is_checked_by_its_containers(capsys):
-    config = load_config(TOPOLOGY)
-    names = ["cloud", "east", "west", "a", "c"]
-    with pytest.raises(OutdatedProjectError, match="no container for b"):
-        check_containers_exist(config, names)
-    with pytest.raises(OutdatedProjectError, match="has d, but"):
-        check_containers_exist(config, [*names, "b", "d"])
-    check_containers_exist(load_config(TOPOLOGY, ["quorum.devices=0.5"]), names)
-    assert "warning: the compose file has no container for b" in capsys.readouterr().err
+@pytest.mark.parametrize(
+    ("more", "extras"),
+    [("", ["sound"]), ("metrics: {tensorboard: true}", ["sound", "tensorboard"])],
+)
+def test_a_file_with_the_extra_for_sound_still_fits(compose, monkeypatch, more, extras):
+    TOPOLOGY.write_text(EDGES + more)
+    compose()
+    origin = json.loads(os.environ[ORIGIN_VARIABLE])
+    origin["hashes"]["packages"] = hash_text(json.dumps(extras))
+    monkeypatch.setenv(ORIGIN_VARIABLE, json.dumps(origin))
+    check_project_unchanged(TOPOLOGY, [])
+    assert "packages" in find_refusal(EDGES + "metrics: {prometheus: '127.0.0.1:9000'}").message
 
 
 @pytest.mark.medium
-def test_the_cloud_of_such_a_file_advises_no_option(hierfl, monkeypatch):
-    monkeypatch.setattr(layout, "TOPOLOGY_PATH", "tree.yaml")
+def test_the_cloud_of_a_compose_file_advises_no_option(hierfl, monkeypatch):
+    monkeypatch.setenv(ORIGIN_VARIABLE, '{"name": "demo"}')
+    monkeypatch.setattr("hierfl.cli.container_nodes._wait_if_outdated", nullcontext)
     message = start_cloud_with_other_model(hierfl, monkeypatch)
     assert "docker compose down -v" in message
     assert "--out" not in message
@@ -198,7 +204,7 @@ def test_a_cloud_of_docker_run_is_advised_to_change_its_options(hierfl, monkeypa
 
 
 def start_cloud_with_other_model(hierfl, monkeypatch):
-    """Return the error of a cloud whose container has no variable of a compose file."""
+    """Return the error of a cloud in a container, whose stored run has another model."""
     store_run()
     monkeypatch.setenv("HIERFL_CONTAINER", "1")
     monkeypatch.setenv(NODE_VARIABLE, "1")

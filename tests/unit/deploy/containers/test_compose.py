@@ -143,9 +143,14 @@ def test_data_sets_are_in_a_folder_or_in_a_volume(
     assert "sets" not in render_compose_file(topology, []), "the image's folder is not the host's"
 
 
-@pytest.mark.parametrize(
-    "text", ["notify=|\n  cat >> log\n  echo 'it\\''s'", "start_from=trip #1", "notify=it's"]
-)
+def test_a_line_break_in_an_option_does_not_end_the_comment(topology: Path) -> None:
+    made = render_compose_file(topology, ["notify=|\n  cat >> log"])
+    first, second = made.splitlines()[:2]
+    assert first.endswith(r"--set 'notify=|\n  cat >> log'")
+    assert second.startswith("# Paths") and services(made)
+
+
+@pytest.mark.parametrize("text", ["start_from=trip #1", "notify=it's"])
 def test_the_comment_has_the_command_that_made_the_file(text: str, topology: Path) -> None:
     made = render_compose_file(topology, [text])
     first, second = made.splitlines()[:2]

@@ -14,7 +14,8 @@ from hierfl.errors import ConfigError, DataError
 from hierfl.link import channel_options
 from hierfl.link.responder import log_failure
 from hierfl.process import core_shares, memory_watch
-from hierfl.process.container_advice import COMPOSE_NODE, NODE_VARIABLE, add_container_advice
+from hierfl.process.compose_origin import ORIGIN_VARIABLE
+from hierfl.process.container_advice import NODE_VARIABLE, add_container_advice
 from hierfl.process.resources import find_memory_events, read_memory_limit
 
 
@@ -109,7 +110,7 @@ def test_only_a_kill_that_linux_counts_is_blamed_on_memory(tmp_path, kills, said
     assert (done.returncode, done.stderr) == (137, said)
 
 
-@pytest.mark.parametrize("starter", [COMPOSE_NODE, "docker run"])
+@pytest.mark.parametrize("starter", ["compose", "docker run"])
 @pytest.mark.parametrize(
     ("cause", "compose_advice", "run_advice"),
     [
@@ -123,14 +124,16 @@ def test_only_a_kill_that_linux_counts_is_blamed_on_memory(tmp_path, kills, said
 def test_errors_of_mounts_get_advice_only_in_containers(
     monkeypatch, caplog, starter, cause, compose_advice, run_advice
 ):
-    advice = compose_advice if starter == COMPOSE_NODE else run_advice
+    advice = compose_advice if starter == "compose" else run_advice
     with pytest.raises(DataError) as caught:
         raise DataError("the loader failed") from cause
     assert add_container_advice(caught.value).hint is None
     monkeypatch.setenv("HIERFL_CONTAINER", "1")
-    monkeypatch.setenv(NODE_VARIABLE, starter)
+    monkeypatch.setenv(NODE_VARIABLE, "1")
+    if starter == "compose":
+        monkeypatch.setenv(ORIGIN_VARIABLE, "{}")
     log_failure(caught.value, "a message")
     assert advice in caplog.text
     hint = add_container_advice(caught.value).hint
     assert advice in hint
-    assert starter == COMPOSE_NODE or "compose" not in hint
+    assert starter == "compose" or "compose" not in hint
