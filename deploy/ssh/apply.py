@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 
 from hierfl.deploy.ssh.claims import ResultsInTheWay, claim_paths
 from hierfl.deploy.ssh.desired_state import DesiredHostState
-from hierfl.deploy.ssh.federation_identity import FederationIdentity
+from hierfl.deploy.ssh.federation_identity import FederationIdentity, parse_stored_topology
 from hierfl.deploy.ssh.file_sync import FileChanges
 from hierfl.deploy.ssh.host_facts import HostFacts
 from hierfl.deploy.ssh.installation import install_package
@@ -24,13 +24,14 @@ from hierfl.deploy.ssh.run_change import (
     build_moving_script,
     describe_run_change,
     has_runs_to_move,
-    keep_earlier_run_folder,
 )
+from hierfl.deploy.ssh.run_choice import find_same_run
 from hierfl.deploy.ssh.scripts import build_script_call
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.units import PI_FIRMWARE_GROUP, SystemdUnit
 from hierfl.deploy.ssh.user_change import iter_chown_commands
 from hierfl.errors import RunFailed
+from hierfl.migrate.run_config import FORMAT_VERSION
 from hierfl.units import join_names
 from hierfl.version import __version__
 
@@ -124,7 +125,8 @@ class HostUpdate:
         self._contents = contents = MachineContents(
             remote, desired.state_writers, desired.identity, host, current.owner, further, adopts
         )
-        keep_earlier_run_folder(remote, desired, current, contents)
+        if same_run := find_same_run(remote, desired, current, contents):
+            desired.use_run_folder(same_run)
         runs_in_use = filter(contents.listing.is_folder, reversed(contents.own.runs))
         self._last_run = current.runs_folder or next(runs_in_use, "")  # `remove` takes the unit
         self._claimed = claim_paths(remote, desired, current, contents)
@@ -256,6 +258,8 @@ def _check_host(desired: DesiredHostState, current: HostFacts, report: LineRepor
             f"It is this host's `python` in hosts.yaml. Without that key, a venv is created in "
             f"{desired.host.paths.venv}.",
         )
+    if desired.units:
+        _check_releases(desired, current)
     absent = [path for path in desired.host_only_keys if path not in current.managed_files]
     if absent:
         raise RunFailed(
@@ -269,8 +273,21 @@ def _check_host(desired: DesiredHostState, current: HostFacts, report: LineRepor
         )
     for risk in current.risks if desired.units else ():
         report(f"warning: {risk.problem} {risk.remedy}")
+
+
+def _check_releases(desired: DesiredHostState, current: HostFacts) -> None:
+    """Raise RunFailed if the host's nodes would not be of this release, or not read their files."""
     if current.hierfl_version not in ("", __version__):
-        report(
-            f"{desired.host.python} has hierfl {current.hierfl_version}; "
-            f"this machine has {__version__}"
+        raise RunFailed(
+            f"{desired.host.python} has hierfl {current.hierfl_version}, but this computer has "
+            f"{__version__}, and all nodes need the same release",
+            f"Install hierfl {__version__} into that interpreter, which is this host's `python` in "
+            "hosts.yaml.",
+        )
+    installed = parse_stored_topology(current.owner.topology)
+    if isinstance(installed.get("format"), int) and installed["format"] > FORMAT_VERSION:
+        raise RunFailed(
+            f"this machine has the files of hierfl {current.owner.release}, which hierfl "
+            f"{__version__} cannot read",
+            f"Install hierfl {current.owner.release} on this computer.",
         )

@@ -88,8 +88,10 @@ def _claim_results(desired: DesiredHostState, contents: MachineContents) -> None
         nodes=[f"{desired.host.paths.nodes}/{name}" for name in desired.state_writers],
         work=desired.app_folders,
     )
+    if desired.run_folder and not desired.runs_folder:
+        wanted.code_digests = {desired.run_folder: desired.run_code.digest}
     others = contents.map_other_results()
-    # What is not another federation's is this one's, also under an earlier name.
+    # What is not another federation's is this one's, also from before a renaming.
     recorded = {
         path
         for results in contents.record.federations

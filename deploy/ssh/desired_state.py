@@ -131,8 +131,8 @@ class DesiredHostState:
         run_code: the files that belong to a run like its settings, by their paths in the folder of
             code: the user's modules and settings, and the model of `start_from`.
         used_code: the paths in `run_code` that a run can use. An app has others, such as scripts.
-        run_folder: the `--out` of the cloud; "": the host has no cloud.
-        settings_run_folder: the `run_folder` of the same settings without any `run_code`.
+        run_folder: the `--out` of the cloud; "": the host has no cloud. It is the folder of a new
+            run, until `use_run_folder` names a run that the hub has already.
         runs_folder: the cloud's folder of runs if the topology has `repeat`; else "".
         state_writers: see `list_state_writers`.
         state_folders: the folders in `paths.state` to which the host's nodes write.
@@ -168,8 +168,7 @@ class DesiredHostState:
         self.topology = ""
         self.run_code = CodeRecord({})
         self.used_code = set[str]()
-        self.settings_run_folder = get_cloud_run_folder(config, host) if CLOUD in host.nodes else ""
-        self.run_folder = self.settings_run_folder
+        self.run_folder = get_cloud_run_folder(config, host) if CLOUD in host.nodes else ""
         self.runs_folder = self.run_folder if config.repeat is not None else ""
         self.state_writers = list_state_writers(config, host)
         self.state_folders = _list_state_folders(config, host)

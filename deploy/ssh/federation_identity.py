@@ -54,8 +54,8 @@ class FederationIdentity(BaseModel):
     def list_differences(self, other: FederationIdentity) -> list[str]:
         """Return the names of the traits that differ.
 
-        The origin does not count if a chosen name or a CA shows that both are one federation. A
-        release without a record has left the origin unknown, which counts as a difference only for
+        The origin does not count if a chosen name or a CA shows that both are one federation. On a
+        machine without a record, the origin is unknown, which counts as a difference only for
         topologies without `name`.
         """
         has_other_authority = len({self.authority, other.authority} - {""}) > 1

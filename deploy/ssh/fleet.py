@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Literal
 
 from hierfl.apps.app import read_topology_app
 from hierfl.config import CLOUD, Config
@@ -27,11 +28,7 @@ from hierfl.deploy.ssh.package import (
 )
 from hierfl.deploy.ssh.side_by_side import PasswordPrompt
 from hierfl.deploy.ssh.ssh import RemoteShell
-from hierfl.deploy.ssh.status import show_status
-from hierfl.deploy.ssh.systemctl import (
-    ACTION_BY_VERB,
-    HostAction,
-)
+from hierfl.deploy.ssh.systemctl import start_or_stop_units
 from hierfl.deploy.ssh.units import (
     SYSTEMD_UNIT_FOLDER,
     list_host_nodes,
@@ -212,25 +209,14 @@ class HostFleet:
                 print(f"warning: {self.versions_file} cannot keep the versions: {error.strerror}")
         return built
 
-    def run_verb(self, verb: str) -> None:
-        """Run a verb on all hosts: start, stop, status or logs.
+    def run_verb(self, verb: Literal["start", "stop"]) -> None:
+        """Start or stop the nodes on all hosts.
 
         Raises:
-            ConfigError: if there is no such verb.
             RunFailed: if it failed on some hosts.
         """
-        if verb == "status":
-            show_status(self._deployment)
-        elif verb in ACTION_BY_VERB:
-            self._run_on_all_hosts(ACTION_BY_VERB[verb])
-        else:
-            raise ConfigError(
-                verb, f"is not {', '.join(ACTION_BY_VERB)} or status", "Give one topology file."
-            )
-
-    def _run_on_all_hosts(self, action: HostAction) -> None:
         self._deployment.run_on_hosts(
-            lambda remote, _, report: action(remote, self._hosts[remote], report)
+            lambda remote, _, report: start_or_stop_units(verb, remote, self._hosts[remote], report)
         )
 
     def _prepare_package(

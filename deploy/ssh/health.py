@@ -17,6 +17,7 @@ from hierfl.config import CLOUD
 from hierfl.config.sections import Repeat
 from hierfl.deploy.ssh.deployment import Deployment
 from hierfl.deploy.ssh.fetched_folder import NODES_FOLDER
+from hierfl.deploy.ssh.host_releases import describe_other_releases
 from hierfl.deploy.ssh.lost_models import LostModel, format_start_command, list_lost_models
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.survey import HostSurvey, HubRuns, RunFailure
@@ -73,7 +74,7 @@ class FederationHealth:
         last_failure: the last failed attempt at a run.
         next_run: which run comes next, and when.
         history: a line for each of the last finished runs.
-        warnings: the warnings about the last run's result.
+        warnings: the warnings about the hosts' release, and about the last run's result.
         kept_models: the nodes' models from which the hub's model does not descend.
         nodes: the nodes of the hosts file, and other nodes that the cloud misses.
         host_errors: why a host cannot be asked, by its name.
@@ -115,6 +116,16 @@ def judge_federation(
             if survey.units:
                 health.problems.append(f"{remote.name}: {error.message}.\n{error.hint}")
             del own_surveys[remote]
+    releases = {
+        remote.name: release
+        for remote, survey in own_surveys.items()
+        if survey.units and (release := survey.owner.release)
+    }
+    release_notes = describe_other_releases(releases, deployment.format_command("", "--apply"))
+    has_mixed_releases = len({*releases.values()}) > 1
+    if has_mixed_releases:
+        problem = "The machines have different releases, whose nodes refuse each other."
+        health.problems.append("\n".join([problem, *release_notes]))
     hub = own_surveys.get(deployment.hub) if deployment.hub else None
     runs = hub.runs if hub else None
     # The hub knows best, since --set or an edit may have changed the topology on this machine.
@@ -127,6 +138,8 @@ def judge_federation(
         _add_runs(health, deployment, runs, hub.now)
         overdue = runs.describe_absent_nodes(hub.now - RECONNECT_GRACE_S)
         health.problems += _describe_absences(deployment, health.nodes, {*overdue}, bool(repeats))
+    if not has_mixed_releases:  # the nodes work together, whatever this computer has
+        health.warnings = [*release_notes, *health.warnings]
     health.kept_models = list_lost_models(own_surveys, runs)
     health.problems += _describe_kept_models(deployment, health.kept_models)
     health.problems = [*map(deployment.fill_in_commands, health.problems)]

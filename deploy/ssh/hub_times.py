@@ -1,6 +1,6 @@
 """Converts the times in the cloud's sentences from the hub's time zone to that of this machine.
 
-Clouds of all releases write these sentences into their status, with `format_time`.
+The cloud writes these sentences into its status, with `format_time`.
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ from hierfl.deploy.ssh.desired_state import INITIAL_MODEL_FILE, DesiredHostState
 from hierfl.deploy.ssh.federation_state import compute_desired_states, read_encoder_files
 from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.host_facts import HostFacts
+from hierfl.deploy.ssh.host_releases import describe_other_releases
 from hierfl.deploy.ssh.run_change import list_deleted_code
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.errors import ConfigError, HierflError, RunFailed
@@ -28,7 +29,7 @@ from hierfl.units import join_names
 
 MAX_SHOWN_DIFFERENCES = 10
 
-_UNCOMPARED_KEYS = ("folder", "include_files*", "security.*", "format", "release")
+_UNCOMPARED_KEYS = ("folder", "include_files*", "security.*")
 """The patterns of the keys that say how files and keys reach the hosts, not what is trained."""
 
 
@@ -70,6 +71,21 @@ class InstalledFederation:
                 answer.owner.check_federation(deployment.identity, deployment.hosts[remote])
             except RunFailed as error:
                 raise RunFailed(f"{remote.name}: {error.message}", error.hint) from None
+
+    def check_same_release(self) -> None:
+        """Raise ConfigError if a machine has another release of hierfl than this computer."""
+        releases = {
+            remote.name: release
+            for remote, facts in self.facts.items()
+            if (release := facts.owner.release)
+        }
+        install = self._deployment.format_command("train", "--apply")
+        if lines := describe_other_releases(releases, install):
+            raise ConfigError(
+                "",
+                "`train` needs the same release on this computer and on all machines",
+                "\n".join(map(escape_unprintable, lines)),
+            )
 
     def check_same_settings_and_code(self, hub_model: Path | None) -> None:
         """Raise ConfigError if a machine would train something else than this computer has.
@@ -126,7 +142,7 @@ def _iter_differences(
     wanted = _read_settings(desired.topology)
     installed = _read_settings(current.owner.topology)
     if installed is None or wanted is None:
-        yield "this release of hierfl cannot read the installed topology"
+        yield "the installed topology cannot be read"
         return
     left_out = [*_UNCOMPARED_KEYS]
     if not has_code:
@@ -168,7 +184,7 @@ def _has_left_start_behind(config: Config, hub_model: Path | None) -> bool:
 
 @lru_cache(maxsize=16)  # most hosts have the same text
 def _read_settings(topology: str) -> Mapping[str, Any] | None:
-    """Return a host's settings by dotted key, with this release's defaults; None if unreadable."""
+    """Return a host's settings by dotted key, with all defaults; None if unreadable."""
     try:
         return flatten_to_dotted_keys(read_config(topology).model_dump(mode="json"))
     except HierflError:

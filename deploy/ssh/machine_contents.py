@@ -11,9 +11,9 @@ from hierfl.deploy.ssh.inventory import HostPaths, InventoryHost
 from hierfl.deploy.ssh.machine_owner import MachineOwner
 from hierfl.deploy.ssh.machine_record import MachineRecord
 from hierfl.deploy.ssh.record_recovery import (
-    find_earlier_user,
-    record_earlier_files,
-    record_earlier_results,
+    find_state_user,
+    record_found_files,
+    record_found_results,
     record_installed_federation,
     record_unassigned_node_results,
 )
@@ -60,11 +60,11 @@ class MachineContents:
         listing = HostListing(remote, paths, record, [*further, *owner.unit_files])
         is_unrecorded = owner.installed is not None and not owner.is_recorded
         if owner.record is None:
-            record_earlier_results(record, remote, paths, owner, listing)
+            record_found_results(record, remote, paths, owner, listing)
         if is_unrecorded:
             record_installed_federation(record, paths, owner, listing)
         if owner.record is None or is_unrecorded:
-            record_earlier_files(record, paths, listing)
+            record_found_files(record, paths, listing)
         if adopts and record.federations:
             last = record.federations[-1].identity
             if not last.is_same(identity):
@@ -74,7 +74,7 @@ class MachineContents:
         self.listing = listing
         self.record = record
         last_results = record.federations[-1:]
-        was_deployed = bool(find_earlier_user(paths, listing))
+        was_deployed = bool(find_state_user(paths, listing))
         if owner.record is None and self.is_last and (was_deployed or only_reads):
             record_unassigned_node_results(record, identity, nodes, paths, listing)
         self.own = record.take_results(identity)

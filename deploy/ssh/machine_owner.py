@@ -11,6 +11,7 @@ from hierfl.deploy.ssh.federation_identity import (
     FederationIdentity,
     identify_stored_authority,
     identify_topology,
+    parse_stored_topology,
 )
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.machine_record import (
@@ -23,6 +24,7 @@ from hierfl.deploy.ssh.scripts import build_script_call, group_lines
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.units import UNIT_ROLES, get_unit_file_path
 from hierfl.errors import RunFailed
+from hierfl.migrate.machines import get_installing_release
 from hierfl.quoting import format_shell_command
 
 SAME_FEDERATION_ADVICE = "If it is this federation after several changes, install with --adopt."
@@ -33,7 +35,7 @@ class MachineOwner:
     """Whose federation a machine has.
 
     Attributes:
-        record: the machine's record; None for a new machine, or one of a release up to 0.11.0.
+        record: the machine's record; None if it has none.
         config: the `paths.config` of the installed units; without units, that of the hosts file.
         topology: the text of the topology in that folder; "": there is none.
         installed: the federation whose units the machine has; None: it has none.
@@ -80,6 +82,14 @@ class MachineOwner:
         return self.record.federations if self.record else []
 
     @property
+    def release(self) -> str | None:
+        """The release of hierfl that has installed the units; None if that is not known."""
+        topology = parse_stored_topology(self.topology)
+        if self.installed is None or "name" not in topology:
+            return None
+        return get_installing_release(topology)
+
+    @property
     def is_recorded(self) -> bool:
         """Whether the record has the installed federation as it is."""
         return any(last.identity == self.installed for last in self.federations[-1:])
@@ -92,6 +102,12 @@ class MachineOwner:
     def is_last_user(self, identity: FederationIdentity) -> bool:
         """Return False if `last_user` is another federation."""
         return (self.last_user or identity).is_same(identity)
+
+    def find_last_run(self, identity: FederationIdentity) -> str | None:
+        """Return the run folder that a federation has used last; None if the record has none."""
+        own = self.record.find_results(identity) if self.record else []
+        runs = [folder for results in own for folder in results.runs]
+        return next(reversed(runs), None)
 
     def list_foreign_paths(self, identity: FederationIdentity) -> set[str]:
         """Return the run folders and the STATE/nodes/NAME that the record gives only to others."""
@@ -122,7 +138,7 @@ class MachineOwner:
         if not installed.is_same(identity):
             *first, last = installed.list_differences(identity)
             if last == "project folder" and not installed.origin:
-                last = "perhaps its project folder, which an earlier release has not recorded"
+                last = "perhaps its project folder, which is not on record"
             raise RunFailed(
                 f"this machine has nodes of another federation, {installed.name}, which differs "
                 f"in its {', '.join(first)} and {last}",
@@ -146,8 +162,8 @@ def _identify_installed_files(
 ) -> FederationIdentity | None:
     """Return the federation of a machine's units.
 
-    The files have the last word, since a release without a record may have replaced them, and an
-    interrupted `--apply` may not have. Only the record knows the origin.
+    The files have the last word, since they are what the nodes run, and the record is ahead of them
+    after an interrupted `--apply`. Only the record knows the origin.
     """
     found = identify_topology(topology)
     if found is None:

@@ -25,14 +25,17 @@ class FederationResults(BaseModel):
         identity: the federation, as it was at its last `--apply`.
         runs: the cloud's run folders, the last one in use last. The copies FOLDER.earlier-N, which
             `train` sets aside, belong to their folder.
+        code_digests: the hash of a run's code and of its `start_from` model, by its folder in
+            `runs`. Repeated runs have none, and neither have runs that were found without a record.
         nodes: STATE/nodes/NAME for each node, which stands for the files that the node writes.
         work: the working folders of a Flower app's nodes.
-        is_assumed: whether a release without a record has left these results, and nothing tells
-            them from those of another federation with the same nodes. They are never purged.
+        is_assumed: whether these results were found without a record, and nothing tells them from
+            those of another federation with the same nodes. They are never purged.
     """
 
     identity: FederationIdentity
     runs: list[str] = []
+    code_digests: dict[str, str] = {}
     nodes: list[str] = []
     work: list[str] = []
     is_assumed: bool = False
@@ -45,6 +48,7 @@ class FederationResults(BaseModel):
     def add_results(self, other: FederationResults) -> None:
         """Add the paths of other results at the end, also those that these have already."""
         self.runs = append_paths(self.runs, other.runs)
+        self.code_digests = self.code_digests | other.code_digests
         self.nodes = append_paths(self.nodes, other.nodes)
         self.work = append_paths(self.work, other.work)
 
@@ -92,8 +96,8 @@ class MachineRecord(BaseModel):
     def find_adoptable_results(self, identity: FederationIdentity) -> list[FederationResults]:
         """Return a federation's results, also those under a former name if that is on record.
 
-        A release without a record has left no origin. Results with another name and the same nodes
-        then look like those from before a renaming, but may well be another federation's.
+        Results that were found without a record have no origin. With another name and the same
+        nodes, they look like those from before a renaming, but may well be another federation's.
         """
         return [
             results

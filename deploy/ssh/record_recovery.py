@@ -1,11 +1,11 @@
-"""Reconstructs the record of a machine that a release up to 0.11.0 has installed, or has left.
+"""Rebuilds the record of a machine that has none, or whose record lacks the installed federation.
 
 Only what bears a mark of `hierfl deploy` is recorded. The rest counts as the owner's, and stays.
+`hierfl.migrate.machines` knows these marks.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator
 from posixpath import basename
 
@@ -21,11 +21,17 @@ from hierfl.deploy.ssh.machine_owner import MachineOwner
 from hierfl.deploy.ssh.machine_record import FederationResults, MachineRecord, append_paths
 from hierfl.deploy.ssh.scripts import build_script_call, decode_lines
 from hierfl.deploy.ssh.ssh import RemoteShell
+from hierfl.migrate.machines import (
+    find_node_user,
+    is_app_work_folder,
+    is_deployed_run,
+    list_unpacked_files,
+    parse_run_folder_name,
+    select_made_folders,
+)
 
-_RUN_FOLDER_PATTERN = re.compile(r"(?P<folder>(?P<name>.+?)(-[0-9a-f]{8})?)(\.earlier-[0-9]+)?")
 
-
-def record_earlier_results(
+def record_found_results(
     record: MachineRecord,
     remote: RemoteShell,
     paths: HostPaths,
@@ -39,19 +45,18 @@ def record_earlier_results(
     """
     installed = owner.installed
     for folder, topology in _read_run_topologies(remote, paths, listing):
-        parts = _RUN_FOLDER_PATTERN.fullmatch(basename(folder))
-        if parts is None:
+        name = parse_run_folder_name(basename(folder))
+        if name is None:
             continue
         identity = identify_topology(topology)
         if identity is None:  # the run has not begun
-            is_deployed = installed is not None and installed.name == parts["name"]
+            is_deployed = installed is not None and installed.name == name.federation
             identity = installed
-        else:  # a run that was started by hand has another folder of the topology
-            is_deployed = parse_stored_topology(topology).get("folder") == paths.config
-            is_deployed &= identity.name in (parts["name"], parts["folder"])
+        else:
+            is_deployed = is_deployed_run(name, parse_stored_topology(topology), paths.config)
         if identity and is_deployed:
             results = _list_topology_results(identity, topology, paths, listing)
-            results.runs = [f"{paths.runs}/{parts['folder']}"]
+            results.runs = [f"{paths.runs}/{name.original}"]
             record.federations.append(results)
     if installed is None and (left := identify_topology(owner.topology)):  # by `nodes: []`
         record.federations.append(_list_topology_results(left, owner.topology, paths, listing))
@@ -86,7 +91,7 @@ def record_unassigned_node_results(
 ) -> None:
     """Assume that what nodes of these names have written is this federation's, if it is nobody's.
 
-    After `remove` of an earlier release, only their names tell whose files these are.
+    Without a record and without units, only their names tell whose files these are.
     """
     found = _list_node_results(identity, names, paths, listing)
     assigned = {path for results in record.federations for path in (*results.nodes, *results.work)}
@@ -97,23 +102,18 @@ def record_unassigned_node_results(
         record.federations.insert(0, found)
 
 
-def record_earlier_files(record: MachineRecord, paths: HostPaths, listing: HostListing) -> None:
+def record_found_files(record: MachineRecord, paths: HostPaths, listing: HostListing) -> None:
     """Add the files that `--apply` has unpacked, and the folders that it has made or taken over."""
-    # The archives of all releases give their files the time 0.
-    unpacked = [
-        path
-        for path, listed in listing.paths.items()
-        if path.startswith(f"{paths.config}/") and listed.kind == "f" and not listed.changed_at
-    ]
+    unpacked = list_unpacked_files(listing.paths, paths.config)
     record.files = append_paths(record.files, unpacked)
     if listing.paths.keys() & {paths.package_constraints_file, paths.package_stamp_file}:
         record.environments = append_paths(record.environments, [paths.venv])
-        record.folders += _select_folders([paths.venv], listing)
+        record.folders += select_made_folders(listing.paths, [paths.venv])
     if record.files:
         inner = [path for path in listing.paths if path.startswith(f"{paths.code}/")]
         config = [paths.config, paths.certs, paths.code, paths.started_units_folder, *inner]
-        record.folders += _select_folders(config, listing)
-    if user := find_earlier_user(paths, listing):
+        record.folders += select_made_folders(listing.paths, config)
+    if user := find_state_user(paths, listing):
         record.users = sorted({*record.users, user})
     if user and record.federations:
         below = [paths.state, paths.nodes, paths.runs, paths.work, paths.cache]
@@ -122,20 +122,9 @@ def record_earlier_files(record: MachineRecord, paths: HostPaths, listing: HostL
         ]
 
 
-def find_earlier_user(paths: HostPaths, listing: HostListing) -> str:
-    """Return the user to whom an earlier `--apply` has given the state folder; "" if none has."""
-    state = listing.paths.get(f"{paths.state}/.")
-    return state.owner if state and (state.mode, state.group) == (0o750, "root") else ""
-
-
-def _select_folders(paths: Iterable[str], listing: HostListing) -> list[str]:
-    """Return the folders that have the mode and the owner that `--apply` has given them."""
-    return [
-        path
-        for path in filter(listing.is_folder, paths)
-        if ((listed := listing.paths[path]).mode, listed.owner, listed.group)
-        == (0o755, "root", "root")
-    ]
+def find_state_user(paths: HostPaths, listing: HostListing) -> str:
+    """Return the user to whom `--apply` has given the state folder; "" if it has not done so."""
+    return find_node_user(listing.paths.get(f"{paths.state}/."))
 
 
 def _list_topology_results(
@@ -154,8 +143,7 @@ def _list_node_results(
     writers = listing.list_node_writers(paths.nodes)
     for name in names:
         work = f"{paths.work}/{name}"
-        links = (path for path in listing.list_children(work) if listing.paths[path].kind == "l")
-        if any(links):  # an app's unit makes them when it starts
+        if is_app_work_folder(listing.paths[path] for path in listing.list_children(work)):
             results.work.append(work)
         if name in writers:
             results.nodes.append(f"{paths.nodes}/{name}")

@@ -86,7 +86,7 @@ def _remove_from_host(
     keeps_record = bool(owner.record or owner.installed)
     data = _locate_data(deployment.config, host)
     script = [build_script_call("remove_deployment.sh", data, host.python or "")]
-    if keeps_record:  # what is inferred from an earlier release must outlast an interruption
+    if keeps_record:  # what was found without a record must outlast an interruption
         script.insert(0, build_record_script(contents.build_record(is_installed=False)))
     if purge:
         script += _iter_purging_commands(contents, host.paths)
@@ -209,7 +209,7 @@ def _describe_rest(contents: MachineContents, paths: HostPaths) -> Iterator[str]
         yield f"the app's files stay in {_join_paths(map(dirname, work))}"
     if assumed := contents.list_assumed_results():
         yield (
-            f"a purge leaves {_join_paths(assumed)}, which an earlier release may have made for "
+            f"a purge leaves {_join_paths(assumed)}, which is not on record and may belong to "
             "another federation; if that is yours, install with --adopt, and then purge"
         )
     for results in contents.record.federations:

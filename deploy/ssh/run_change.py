@@ -1,13 +1,9 @@
-"""Chooses the hub's run folder for `--apply`, and says what becomes of the run that was in use.
-
-Without `repeat`, a run is its settings and its code, and its folder is named after both.
-"""
+"""Says what `--apply` changes in the hub's run, and what becomes of the run that was in use."""
 
 from __future__ import annotations
 
-import json
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from hierfl.config import CLOUD
 from hierfl.config.digest import compute_config_digest
@@ -16,63 +12,12 @@ from hierfl.deploy.ssh.desired_state import INITIAL_MODEL_FILE, DesiredHostState
 from hierfl.deploy.ssh.host_facts import HostFacts
 from hierfl.deploy.ssh.inventory import InventoryHost
 from hierfl.deploy.ssh.machine_contents import MachineContents
-from hierfl.deploy.ssh.scripts import build_script_call, decode_lines
-from hierfl.deploy.ssh.ssh import RemoteShell
+from hierfl.deploy.ssh.scripts import build_script_call
 from hierfl.errors import HierflError
 from hierfl.file_names import RunFiles
-from hierfl.runs.code_record import CodeRecord
 from hierfl.units import join_names
 
 MAX_NAMED_CAUSES = 5
-
-
-def keep_earlier_run_folder(
-    remote: RemoteShell, desired: DesiredHostState, current: HostFacts, contents: MachineContents
-) -> None:
-    """Go on with a run of a release up to 0.11.0, if it has the desired settings and code.
-
-    These releases have named a run's folder after its settings alone.
-
-    Raises:
-        RunFailed: if the host cannot be reached.
-    """
-    folder = desired.settings_run_folder
-    runs = contents.listing.list_runs(contents.own)
-    if folder not in runs or desired.run_folder in runs:
-        return
-    has_installed_code = not (
-        list_changed_code(desired, current) or list_deleted_code(desired, current)
-    )
-    is_in_use = current.runs_folder == folder and has_installed_code
-    stored = _read_run_code(remote, desired, folder)
-    # Where code.json is silent, only a run that is in use is known to have the installed files.
-    has_unknown_files = not desired.used_code <= stored.keys()
-    differing_files = desired.run_code.list_changed_files(CodeRecord(stored))
-    differing_files += _list_lost_files(stored, desired, contents)
-    if not differing_files and (is_in_use or not has_unknown_files):
-        desired.use_run_folder(folder)
-
-
-def _read_run_code(remote: RemoteShell, desired: DesiredHostState, folder: str) -> dict[str, str]:
-    """Return the hashes in a run's code.json as in `desired.run_code`; none without that file."""
-    script = build_script_call("read_files.sh", f"{folder}/{RunFiles.CODE}")
-    try:
-        stored = dict(json.loads(decode_lines(remote.read_output(script))[0])["files"])
-    except (ValueError, LookupError, TypeError):
-        return {}
-    return {f"{desired.app_prefix}{path}": stored[path] for path in stored}
-
-
-def _list_lost_files(
-    code_files: Iterable[str], desired: DesiredHostState, contents: MachineContents
-) -> list[str]:
-    """Return those files of the user's code that the hub lacks after `--apply`."""
-    owners_paths = contents.listing.paths.keys() - contents.record.files
-    present = owners_paths | {entry.path for entry in desired.entries}
-    paths = (f"{desired.host.paths.code}/{file}" for file in code_files)
-    return [
-        path for path in paths if not (path in present or path.startswith(desired.kept_folders))
-    ]
 
 
 def list_changed_code(desired: DesiredHostState, current: HostFacts) -> list[str]:
@@ -104,8 +49,8 @@ def has_runs_to_move(
 ) -> bool:
     """Return whether the hub's repeated runs must move to the folder that they now belong in.
 
-    Their folder has another name after a change of `name`. Release 0.1.0 has used a new folder
-    for each configuration.
+    Their folder has another name after a change of `name`, and lies elsewhere after a change of
+    `paths.state`.
     """
     existing = contents.listing.paths
     return (

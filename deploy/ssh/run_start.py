@@ -18,7 +18,7 @@ from hierfl.deploy.ssh.unit_state import UnitState
 from hierfl.deploy.ssh.units import list_host_units
 from hierfl.errors import ConfigError, HierflError, RunFailed
 from hierfl.file_names import RunFiles
-from hierfl.runs.run_request import TAKES_REQUESTS_KEY, RunRequest, find_last_finished_number
+from hierfl.runs.run_request import RunRequest, find_last_finished_number
 
 
 def request_run(hub: Hub, cloud: UnitState, runs: HubRuns, accept_loss: bool, fresh: bool) -> None:
@@ -40,11 +40,6 @@ def request_run(hub: Hub, cloud: UnitState, runs: HubRuns, accept_loss: bool, fr
     if not (starts_over and fresh) or cloud.condition == "not installed":
         check_cloud_is_up(deployment, cloud)
     pause = runs.read_pause() if cloud.condition == "running" else None
-    if pause and last is None and TAKES_REQUESTS_KEY not in pause:
-        raise RunFailed(
-            f"the cloud on {hub.host.name} has a release of hierfl that keeps to its schedule",
-            f"Install this release first: {deployment.format_command('', '--apply')}",
-        )
     if starts_over and deployment.config.app is not None and not fresh:
         raise ConfigError(
             "app",

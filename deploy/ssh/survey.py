@@ -250,7 +250,12 @@ def survey_deployment(
 
     def survey(remote: RemoteShell, host: InventoryHost) -> HostSurvey:
         runs = get_cloud_run_folder(deployment.config, host) if remote is deployment.hub else ""
-        found = survey_host(remote, host, list_host_units(deployment.config, host), runs, outline)
+        units = list_host_units(deployment.config, host)
+        found = survey_host(remote, host, units, runs, outline)
+        # After `remove`, only the record knows which run was in use.
+        last_run = found.owner.find_last_run(deployment.identity)
+        if runs and last_run and not found.owner.runs_folder:
+            found = survey_host(remote, host, units, last_run, outline)
         return found.drop_foreign_results(deployment.identity, host.paths)
 
     return deployment.query_hosts(survey)

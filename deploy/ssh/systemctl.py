@@ -1,22 +1,21 @@
-"""Starts and stops the systemd units on one host, and shows their status and logs."""
+"""Starts and stops the systemd units on one host, and shows their status."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
+from typing import Literal
 
 from hierfl.deploy.ssh.apply import LineReporter
 from hierfl.deploy.ssh.desired_state import DesiredHostState
-from hierfl.deploy.ssh.logs import report_host_logs
 from hierfl.deploy.ssh.machine_owner import read_machine_owner
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.survey import survey_host
 
-HostAction = Callable[[RemoteShell, DesiredHostState, LineReporter], None]
 
-
-def _start_or_stop_units(
-    verb: str, remote: RemoteShell, desired: DesiredHostState, report: LineReporter
+def start_or_stop_units(
+    verb: Literal["start", "stop"],
+    remote: RemoteShell,
+    desired: DesiredHostState,
+    report: LineReporter,
 ) -> None:
     """Start the units that are not running, or stop all; a boot keeps them that way."""
     if desired.units:
@@ -35,15 +34,3 @@ def report_unit_status(
     width = max((len(unit.name) for unit in desired.units), default=0)
     for unit, state in states.items():
         report(f"{unit.name:{width}}  {state.describe()}")
-
-
-def report_unit_logs(remote: RemoteShell, desired: DesiredHostState, report: LineReporter) -> None:
-    """Show the last lines of each unit's log."""
-    report_host_logs(remote, desired.host, desired.identity, desired.units, report)
-
-
-ACTION_BY_VERB: dict[str, HostAction] = {
-    "start": partial(_start_or_stop_units, "start"),
-    "stop": partial(_start_or_stop_units, "stop"),
-    "logs": report_unit_logs,
-}

@@ -53,8 +53,8 @@ def train_now(
         has_begun: whether `--apply` has just given the cloud a new folder, whose run is followed.
 
     Raises:
-        ConfigError: if no host runs the cloud, the machines have other settings or code, or the run
-            fails for a wrong configuration.
+        ConfigError: if no host runs the cloud, the machines have another release, other settings
+            or other code, or the run fails for a wrong configuration.
         RunFailed: if no run can be started, the run fails, or the connection is lost.
     """
     with TemporaryDirectory() as folder:
@@ -65,6 +65,7 @@ def train_now(
             print(f"The run has begun on {hub.host.name}. {_CTRL_C_NOTE}", flush=True)
         else:
             installed = InstalledFederation(deployment, code)
+            installed.check_same_release()
             installed.check_same_settings_and_code(runs.find_model())
             cloud, runs = hub.survey()  # a machine that is off has taken seconds
             progress = RunProgress(deployment, cloud, runs)

@@ -80,7 +80,7 @@ def get_unit_file_path(role: str) -> str:
 
 
 def get_cloud_run_folder(config: Config, host: InventoryHost, code_digest: str = "") -> str:
-    """Return the cloud's run folder.
+    """Return the folder in which the cloud begins a run.
 
     Each configuration has its own folder for each version of the user's code. With `repeat`, all
     share one folder, because each run starts from the model of the previous run.

@@ -63,7 +63,7 @@ def choose_exported_files(config: Config, folder: Path) -> tuple[Config, list[st
     is_run = (folder / RunFiles.CONFIG).is_file()
     stored = config if is_run else _read_enclosing_run(folder)
     if not is_run:
-        # model.json lacks these keys, and earlier releases put data among a device's code.
+        # model.json lacks these keys, and a device's data may lie among its code.
         no_data = Path(os.devnull)  # null would stand for the current folder
         root = (stored and stored.data.root) or no_data
         config = replace_config_values(

@@ -411,9 +411,9 @@ def test_a_sweep_survives_reboots_that_erase_data_beside_a_stopped_deployment(la
     sets = [f"cloud.address={hub.address}:4900", f"edges.0.address={hub.address}:4901"]
     options = [f"--set={text}" for text in (*sets, "security.insecure=true")]
     write_topology(tmp_path / "garden.yaml", model="mlp", data=TINY_DATA, algorithm={"rounds": 999})
-    deploy = ["deploy", "garden.yaml", *HOSTS, *options]
+    garden = ["garden.yaml", *HOSTS, *options]
     for action in ("--apply", "stop"):
-        lab.hierfl(*deploy, action, cwd=tmp_path).check_returncode()
+        lab.hierfl("deploy", action, *garden, cwd=tmp_path).check_returncode()
     far.run("systemctl", "enable", "hierfl-device@slow-link")  # as if it was stopped by hand
     weak.run(
         "mount", "--mkdir", "-t", "tmpfs", "tmpfs", "/var/lib/hierfl-trials"
@@ -436,6 +436,6 @@ def test_a_sweep_survives_reboots_that_erase_data_beside_a_stopped_deployment(la
     assert summary(run.parent)["steps"] == 4
     assert [output.count(f"{name}: copying data") for name in NODES] == [1, 1, 2]
     assert re.findall(r"(\w+)'s boot started garden", output) == ["far"]
-    lab.hierfl(*deploy, "--apply", cwd=tmp_path).check_returncode()
+    lab.hierfl("deploy", *garden, "--apply", cwd=tmp_path).check_returncode()
     assert weak.show("hierfl-device@slow-cpu", "ActiveState") == "active"
     assert weak.show("hierfl-device@slow-cpu", "UnitFileState") == "enabled"

@@ -49,7 +49,7 @@ remove_venv() {
       bin | etc | include | lib | lib64 | man | share | pyvenv.cfg | .gitignore) set -- "$@" "$path" ;;
       pip-cache | incoming.* | lost+found | package | installed) ;;
       *)
-        # Up to 0.10.0 there was no such mark, but a home or /usr/local has other folders.
+        # Without the mark, other folders show that this is no venv, but a home or /usr/local.
         if [ "$path" = "$venv/not-made-by-hierfl" ] || { [ -d "$path" ] && ! holds_data "$path"; }; then
           echo "kept venv $venv"
           return 0

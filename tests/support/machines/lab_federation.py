@@ -63,7 +63,7 @@ class Federation:
     def deploy(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run the command in the lab."""
         files = str(self.topology), "--hosts", str(self.file)
-        return self._lab.hierfl("deploy", *files, *arguments)
+        return self._lab.hierfl("deploy", *arguments, *files)
 
     def apply(self, *arguments: str) -> dict[str, list[str]]:
         """Carry it out; return what was said of each host."""

@@ -137,7 +137,7 @@ class Shelf:
         self.install_topology()
 
     def install_topology(self) -> None:
-        """Give each machine the present topology, as a release without a record has done."""
+        """Give each machine the present topology, but no record."""
         config = load_resolved_config(Path("tree.yaml"), [])
         deployment = Deployment(config, read_inventory(Path("hosts.yaml"), config))
         code = HostCode(config, deployment.inventory, [])
@@ -145,6 +145,12 @@ class Shelf:
             for entry in desired.entries:
                 if entry.content is not None and entry.path.startswith(desired.host.paths.config):
                     write_unpacked_file(Path(entry.path), entry.content)
+
+    def set_release(self, host: str, release: str) -> None:
+        """Let a machine's topology say that another release has installed it."""
+        file = self.folder / host / "config/topology.yaml"
+        tree = yaml.safe_load(file.read_text()) | {"release": release}
+        write_unpacked_file(file, yaml.safe_dump(tree).encode())
 
     def set_unit(self, host: str, unit: str, log: str = "", **properties: object) -> None:
         usual = {"ActiveState": "active", "SubState": "running", "Result": "success"}
@@ -184,7 +190,7 @@ class Shelf:
 
     def write_pause(self, run: int, **more) -> None:
         awaited = [f"run {run + 1}, which begins at 03:00:00"]
-        fields = {"awaited": awaited, "takes_requests": True} | more
+        fields = {"awaited": awaited} | more
         self.write_status(run, 0, "pause.json", **fields)
 
     def begin_run(self, run: object, round_: int = 0) -> Path:

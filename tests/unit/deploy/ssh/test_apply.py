@@ -105,7 +105,7 @@ def test_another_federation_with_the_same_roles_is_refused(host: InventoryHost) 
 
 
 def test_runs_that_follow_each_other_stay_together(host: InventoryHost) -> None:
-    """Also those that 0.1.0 has written, into a folder for each configuration."""
+    """Also those in a folder that is named after their configuration."""
     at_cloud, runs = host.model_copy(update={"nodes": ("cloud",)}), Path(host.paths.state, "runs")
     told(at_cloud)
     before = re.search(r"--out (\S+)", Path(units.get_unit_file_path("cloud")).read_text())
@@ -183,7 +183,7 @@ def test_an_interrupt_ends_the_commands_on_all_hosts(
     east, open_ = Edge(name="east", address="b:4701", devices=("pi",)), Security(insecure=True)
     fleet = HostFleet(CONFIG.model_copy(update={"edges": (east,), "security": open_}), hosts)
     with pytest.raises(KeyboardInterrupt):  # without waiting for ssh, which outlasts the test
-        fleet.run_verb("status")
+        fleet.run_verb("start")
     signal.signal(signal.SIGUSR1, before)
     assert capfd.readouterr() == ("", "")
 
@@ -275,7 +275,7 @@ def test_a_pi_keeps_its_journal_while_it_has_nodes(host: InventoryHost) -> None:
     assert not settings.exists()
 
 
-def test_data_and_keys_of_an_earlier_deployment_leave_the_code(host: InventoryHost) -> None:
+def test_data_and_keys_of_the_last_deployment_leave_the_code(host: InventoryHost) -> None:
     code = {"study/nets.py": b""}
     earlier = code | {"study/certs/ca.key": b"1", "study/data/pi/x": b"2", "study/data/b/x": b"3"}
     remote = RemoteShell(host, None)

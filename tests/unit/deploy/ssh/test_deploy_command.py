@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -18,22 +17,18 @@ STATUS = ("deploy", "status", "tree.yaml")
     "line",
     [
         "status tree.yaml",
-        "tree.yaml status --hosts hosts.yaml",
-        "--hosts=hosts.yaml --set seed=2 status -- tree.yaml",
-        "tree.yaml --hosts hosts.yaml --do status",
-        "--do=status tree.yaml --wheel any.whl --constraints=any.txt",
+        "status --hosts hosts.yaml tree.yaml",
+        "status --hosts=hosts.yaml --set seed=2 -- tree.yaml",
     ],
 )
 def test_each_spelling_of_an_action(shelf, hierfl, line) -> None:
-    former_option = pytest.warns(FutureWarning, match="--do status is now hierfl deploy status")
-    with former_option if "--do" in line else nullcontext():
-        done = hierfl("deploy", *line.split())
+    done = hierfl("deploy", *line.split())
     assert done.code == 0 and done.out.count("active (running)") == 4
 
 
 def test_a_topology_may_have_the_name_of_an_action(shelf, hierfl) -> None:
     Path("tree.yaml").rename("remove")
-    assert "Nothing was changed" in hierfl("deploy", "remove", "--hosts", "hosts.yaml").out
+    assert "Nothing was changed" in hierfl("deploy", "./remove", "--hosts", "hosts.yaml").out
     assert hierfl("deploy", "status", "remove").code == 0
     assert not shelf.read_systemctl_calls("hub")
 
@@ -93,12 +88,3 @@ def test_without_a_terminal_the_option_is_named(shelf, hierfl, monkeypatch) -> N
     done = hierfl(*STATUS)
     assert done.code == 1 and "--ask-sudo" in done.err
     assert hierfl(*STATUS, "--ask-sudo")[::2] == (0, "")
-
-
-def test_the_function_of_earlier_releases_takes_an_action_or_previews(shelf, capsys) -> None:
-    with pytest.warns(FutureWarning, match="hierfl.cli.machines.deploy is now"):
-        from hierfl.cli.machines import deploy
-    deploy(["tree.yaml", "status"], Path("hosts.yaml"))
-    assert capsys.readouterr().out.count("active (running)") == 4
-    deploy(["tree.yaml"], Path("hosts.yaml"))
-    assert "Nothing was changed" in capsys.readouterr().out

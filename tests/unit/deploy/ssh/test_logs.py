@@ -6,9 +6,6 @@ import subprocess
 import time
 from pathlib import Path
 
-import pytest
-
-from hierfl.cli.deployments import select_deploy_command
 from hierfl.deploy.ssh.scripts import build_script_call
 from tests.unit.deploy.ssh.shelf import write_program
 
@@ -24,13 +21,6 @@ def test_one_node_and_its_last_lines(shelf, hierfl) -> None:
     assert {*(shelf.folder / "logins").read_text().split()} == {"hub"}
     done = hierfl(*LOGS, "hal")
     assert done.code == 2 and "The nodes are cloud, hall, pi-1, pi-2" in done.err
-
-
-@pytest.mark.parametrize(
-    "line", ["logs tree.yaml stop -n 5", "tree.yaml logs stop -n 5", "logs -n 5 stop tree.yaml"]
-)
-def test_a_node_may_have_the_name_of_an_action(shelf, line) -> None:
-    assert select_deploy_command(line.split()) == ["deploy logs", "tree.yaml", "stop", "-n", "5"]
 
 
 def test_no_follower_stays_on_a_machine_when_nobody_reads(shelf, tmp_path) -> None:

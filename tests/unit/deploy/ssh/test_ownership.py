@@ -12,10 +12,10 @@ import pytest
 import yaml
 
 from hierfl.cli.run_context import load_resolved_config
-from hierfl.config.digest import hash_run_values
 from hierfl.deploy.ssh.federation_identity import NO_AUTHORITY, FederationIdentity
 from hierfl.deploy.ssh.machine_record import get_record_path
 from hierfl.runs.code_record import record_code
+from hierfl.version import __version__
 from tests.unit.deploy.ssh.shelf import describe_model, write_file, write_program
 
 pytestmark = [
@@ -56,7 +56,7 @@ class Student:
     def deploy(self, *words):
         write_file(self.folder / "hosts.yaml", yaml.safe_dump({"hosts": [self.host]}))
         tree = write_file(self.folder / "tree.yaml", yaml.safe_dump(self.tree))
-        return self._hierfl("deploy", tree, *words)
+        return self._hierfl("deploy", *words, tree)
 
     def train(self) -> list[Path]:
         """Install the federation, and write what its nodes would; return these files."""
@@ -80,7 +80,7 @@ class Student:
 @pytest.fixture
 def students(host, hierfl, tmp_path, monkeypatch) -> tuple[Student, Student]:
     monkeypatch.chdir(tmp_path)
-    write_file(tmp_path / "bin/python", "#!/bin/sh\necho python 0\n").chmod(0o755)
+    write_file(tmp_path / "bin/python", f"#!/bin/sh\necho python {__version__}\n").chmod(0o755)
     return tuple(Student(tmp_path / name, host, hierfl, name) for name in ("first", "second"))
 
 
@@ -177,7 +177,7 @@ def test_without_a_record_the_runs_of_other_nodes_are_not_taken(students) -> Non
     assert all(file.exists() for file in files) and not Path("out/2").exists()
 
 
-def leave_as_an_earlier_release(student: Student) -> list[Path]:
+def leave_without_a_record(student: Student) -> list[Path]:
     """Train and remove the federation, and leave no record; return the files of its results."""
     files = student.train()
     stored = {"name": "demo", "folder": student.paths.config} | student.tree
@@ -189,7 +189,7 @@ def leave_as_an_earlier_release(student: Student) -> list[Path]:
 
 def test_without_record_units_and_name_nothing_is_purged(students) -> None:
     student = students[0]
-    files = leave_as_an_earlier_release(student)
+    files = leave_without_a_record(student)
     done = student.deploy("remove", "--purge", "--yes")
     assert str(files[0].parent) in done.out and all(file.exists() for file in files)
     assert student.deploy("fetch", "--out", "out").code == 0 and Path("out/1").exists()
@@ -198,7 +198,7 @@ def test_without_record_units_and_name_nothing_is_purged(students) -> None:
 @pytest.mark.parametrize("installer", [0, 1], ids=["a twin", "a third federation"])
 def test_a_new_record_does_not_make_such_results_the_callers(students, installer) -> None:
     student = students[0]
-    files = leave_as_an_earlier_release(student)
+    files = leave_without_a_record(student)
     student.make_keys()
     assert students[installer].deploy("--apply").code == 0
     student.deploy("remove", "--purge", "--yes")
@@ -215,7 +215,7 @@ def test_a_new_record_does_not_make_such_results_the_callers(students, installer
 
 def test_a_named_federation_on_the_same_nodes_makes_no_unnamed_run_sure(students) -> None:
     first, second = students
-    files = leave_as_an_earlier_release(first)
+    files = leave_without_a_record(first)
     second.tree, second.host = first.tree | {"name": "other"}, first.host
     second.make_keys()
     assert second.deploy("--apply").code == 0
@@ -228,7 +228,7 @@ def test_a_named_federation_on_the_same_nodes_makes_no_unnamed_run_sure(students
 @pytest.mark.parametrize("installs", [False, True])
 def test_a_devices_name_is_no_licence_to_purge_its_model(students, installs) -> None:
     first, second = students
-    config, _, *model = leave_as_an_earlier_release(first)
+    config, _, *model = leave_without_a_record(first)
     shutil.rmtree(config.parent)  # only a hub has runs
     second.tree["name"] = "other"
     second.tree["edges"][0]["devices"] = ["first"]
@@ -307,13 +307,13 @@ def test_a_removed_federation_that_is_not_in_the_way_is_not_adopted(students) ->
 
 def test_a_removed_federation_is_adopted_on_all_hosts(shelf, hierfl, tmp_path) -> None:
     """Its model is in the way on a Pi, but its run on the hub is not."""
-    write_program(python := tmp_path / "python", "echo python 0")
+    write_program(python := tmp_path / "python", f"echo python {__version__}")
     shelf.hosts = [host | {"python": str(python)} for host in shelf.hosts]
     shelf.write_hosts()
     shelf.run_once_only()
     run = shelf.begin_run(".")
     model = shelf.store_model("pi-1", "pi-1.model", describe_model("old"))
-    assert hierfl("deploy", "tree.yaml", "remove").code == 0
+    assert hierfl("deploy", "remove", "tree.yaml").code == 0
     for host in ("hub", "pi-1"):  # as if another laptop had installed it, with a CA
         file = shelf.folder / host / "units/.hierfl-record.json"
         record = json.loads(file.read_text())
@@ -322,7 +322,7 @@ def test_a_removed_federation_is_adopted_on_all_hosts(shelf, hierfl, tmp_path) -
         write_file(file, record)
     assert "--adopt" in hierfl("deploy", "tree.yaml", "--apply").err
     assert f"adopting {run}" in hierfl("deploy", "tree.yaml", "--apply", "--adopt").out
-    assert hierfl("deploy", "tree.yaml", "remove", "--purge", "--yes").code == 0
+    assert hierfl("deploy", "remove", "tree.yaml", "--purge", "--yes").code == 0
     assert not run.exists() and not model.exists()
 
 
@@ -453,15 +453,104 @@ def test_an_unreadable_record_stops_every_change(students, content, remedy) -> N
     assert done.code == 1 and remedy in done.err and all(file.exists() for file in files)
 
 
-def store_run_as_an_earlier_release(student: Student) -> Path:
-    """0.11.0 has named a run's folder after the settings alone, and has written no record."""
-    run = student.train()[0].parent
-    config = load_resolved_config(student.folder / "tree.yaml", [])
-    former = run.rename(run.with_name(f"demo-{hash_run_values(config)[:8]}"))
-    unit = get_cloud_unit()
-    unit.write_text(unit.read_text().replace(str(run), str(former)))
-    Path(get_record_path()).unlink()
-    return former
+def get_run_in_use() -> Path:
+    return Path(get_cloud_unit().read_text().split("--out ")[1].split()[0])
+
+
+def store_run_under_another_hash(student: Student, record: str = "missing") -> Path:
+    """Begin a run, and give its folder the name that another release would have given it.
+
+    `record` is "missing" as up to 0.11.0, "without code" as in 0.12.0, or "whole".
+    """
+    config = student.train()[0]
+    shutil.copyfile(student.paths.topology, config)
+    run = config.parent
+    renamed = run.rename(run.with_name("demo-0123abcd"))
+    record_file = Path(get_record_path())
+    for file in (get_cloud_unit(), record_file):
+        file.write_text(file.read_text().replace(str(run), str(renamed)))
+    if record == "missing":
+        stored = yaml.safe_load((renamed / config.name).read_text())
+        write_file(renamed / config.name, yaml.safe_dump(stored | {"folder": student.paths.config}))
+        record_file.unlink()
+    elif record == "without code":
+        tree = json.loads(record_file.read_text())
+        del tree["federations"][-1]["code_digests"]
+        write_file(record_file, tree)
+    return renamed
+
+
+@pytest.mark.parametrize("record", ["missing", "without code", "whole"])
+def test_a_run_is_found_whatever_its_folder_is_called(students, record) -> None:
+    student = students[0]
+    run = store_run_under_another_hash(student, record)
+    assert "another run" not in student.deploy("--apply").out and get_run_in_use() == run
+    assert "nothing to change" in student.deploy("--apply").out
+
+    assert "after a change of seed" in student.deploy("--apply", "--set", "seed=5").out
+    assert student.deploy("--apply").code == 0 and get_run_in_use() == run
+    assert student.deploy("remove").code == 0
+    write_file(run / "logs/failure.txt", "the disk is full")
+    assert "the disk is full" in student.deploy("status").out
+    assert student.deploy("--apply").code == 0 and get_run_in_use() == run
+
+    run.rename(f"{run}.earlier-1")  # as `train --fresh` does, before the cloud begins anew
+    assert "nothing to change" in student.deploy("--apply").out
+    assert student.deploy("remove", "--purge", "--yes").code == 0
+    assert not Path(student.paths.runs).exists()
+
+
+def test_a_run_that_was_not_in_use_at_the_upgrade_is_found_too(students) -> None:
+    student = students[0]
+    run = store_run_under_another_hash(student, "without code")
+    assert "another run begins" in student.deploy("--apply", "--set", "seed=5").out
+    assert student.deploy("--apply").code == 0 and get_run_in_use() == run
+
+
+@pytest.mark.parametrize("is_upgraded_first", [False, True])
+@pytest.mark.parametrize("model", [None, "other"])
+def test_a_run_belongs_to_its_first_model(students, model, is_upgraded_first) -> None:
+    student = students[0]
+    student.tree["start_from"] = "first.safetensors"
+    for name in ("first", "other"):
+        write_file(student.folder / f"{name}.safetensors", name)
+    run = store_run_under_another_hash(student, "without code")
+    if is_upgraded_first:
+        assert student.deploy("--apply").code == 0 and get_run_in_use() == run
+    student.tree["start_from"] = model and f"{model}.safetensors"
+    assert "another run begins" in student.deploy("--apply").out
+    student.tree["start_from"] = "first.safetensors"
+    assert student.deploy("--apply").code == 0
+    # Only the record tells from which model a run has started.
+    assert (get_run_in_use() == run) == is_upgraded_first
+
+
+def test_a_single_run_does_not_take_the_folder_of_repeated_runs(students) -> None:
+    student = students[0]
+    assert student.deploy("--apply", "--set", "repeat.every=1h").code == 0
+    repeated = get_run_in_use()
+    assert student.deploy("--apply").code == 0 and get_run_in_use() != repeated
+
+
+def test_an_interpreter_with_another_release_is_refused_before_any_change(students) -> None:
+    student = students[0]
+    student.train()
+    before = describe_paths(student.paths.config, get_record_path())
+    write_program(Path(student.host["python"]), "echo python 0.12.0")
+    done = student.deploy("--apply", "--set", "seed=5")
+    assert done.code == 1 and f"Install hierfl {__version__} into that interpreter" in done.err
+    assert describe_paths(student.paths.config, get_record_path()) == before
+
+
+def test_files_of_a_later_format_are_not_replaced(students) -> None:
+    student = students[0]
+    student.train()
+    file = Path(student.paths.topology)
+    later = yaml.safe_dump(yaml.safe_load(file.read_text()) | {"format": 99, "release": "9.0.0"})
+    file.write_text(later)
+    done = student.deploy("--apply")
+    assert done.code == 1 and "Install hierfl 9.0.0 on this computer" in done.err
+    assert file.read_text() == later
 
 
 def test_changed_code_begins_another_run_and_an_upgrade_none(students, monkeypatch) -> None:
@@ -479,7 +568,7 @@ def test_changed_code_begins_another_run_and_an_upgrade_none(students, monkeypat
     student.train()
     assert "begins no other run" in student.deploy("--apply", "--set", "data.root=/srv").out
 
-    former = store_run_as_an_earlier_release(student)
+    former = store_run_under_another_hash(student)
     unit = get_cloud_unit()
     for _ in range(2):
         assert student.deploy("--apply").code == 0 and f"--out {former} " in unit.read_text()
@@ -490,7 +579,7 @@ def test_changed_code_begins_another_run_and_an_upgrade_none(students, monkeypat
 
 @pytest.mark.parametrize("is_upgraded_first", [False, True])
 @pytest.mark.parametrize("changed_file", ["", "widths.json", "added.yaml", "vocab.txt"])
-def test_a_run_of_an_earlier_release_ends_with_an_added_or_deleted_file(
+def test_a_run_without_a_record_ends_with_an_added_or_deleted_file(
     students, monkeypatch, changed_file, is_upgraded_first
 ) -> None:
     student = students[0]
@@ -499,7 +588,7 @@ def test_a_run_of_an_earlier_release_ends_with_an_added_or_deleted_file(
     student.tree["model"] = f"{package.name}:build"
     for name in ("__init__.py", "widths.json", "vocab.txt"):
         write_file(package / name, "[8]")
-    former = store_run_as_an_earlier_release(student)
+    former = store_run_under_another_hash(student)
     record_code(load_resolved_config(student.folder / "tree.yaml", []), former, resumes=False)
     if is_upgraded_first:
         assert student.deploy("--apply").code == 0

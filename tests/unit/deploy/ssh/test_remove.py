@@ -1,4 +1,4 @@
-"""`hierfl deploy remove` on machines of a release without a record; see test_ownership.py too."""
+"""`hierfl deploy remove` on machines without a record; see test_ownership.py too."""
 
 from __future__ import annotations
 

@@ -11,14 +11,12 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from hierfl.compat.adapters.deployments import fetch_absent_nodes
 from hierfl.deploy.ssh.hub_times import convert_times, parse_zone
-from hierfl.deploy.ssh.inventory import InventoryHost
-from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.deploy.ssh.unit_state import UnitState
 from hierfl.process.service_advice import NEW_RUN_ADVICE
 from hierfl.runs.locks import hold_lock
 from hierfl.units import format_time
+from hierfl.version import __version__
 from tests.unit.deploy.ssh.shelf import describe_model, write_file, write_program
 
 STATUS = ("deploy", "status", "tree.yaml")
@@ -219,17 +217,15 @@ def test_a_cloud_that_neither_trains_nor_waits_is_not_well(shelf, hierfl) -> Non
 
 
 def test_a_node_that_is_turned_away_is_shown_with_the_reason(shelf, hierfl) -> None:
-    """Its unit is active all the same. Programs of earlier releases ask through the adapter."""
-    remote = RemoteShell(InventoryHost(name="hub", nodes=()), None)
-    assert fetch_absent_nodes(remote, str(shelf.runs)) == {}
+    """Its unit is active all the same."""
     shelf.finish_run(9, describe_model("a"))
     file = shelf.begin_run(10) / "status.json"
     shelf.write_status(10, 1, absent={"pi-2": "its data cannot be used"})
     file.write_text(file.read_text().replace("missing", "turned away"))
-    absence = fetch_absent_nodes(remote, str(shelf.runs))["pi-2"]
-    assert absence.startswith("turned away since") and absence.endswith("cannot be used)")
     done = hierfl(*STATUS, "--check")
-    assert done.code == 1 and done.out.endswith(f"active (running); pi-2 is {absence}\n")
+    absence = done.out.partition("active (running); pi-2 is ")[2]
+    assert done.code == 1
+    assert absence.startswith("turned away since") and absence.endswith("cannot be used)\n")
 
 
 def test_a_run_that_waits_for_an_exited_device_is_not_well(shelf, hierfl) -> None:
@@ -286,3 +282,22 @@ def test_a_nodes_advice_gets_the_owners_arguments(trained, hierfl) -> None:
     Path("tree.yaml").rename("my tree.yaml")
     text = hierfl("deploy", "status", "my tree.yaml").out
     assert "`hierfl deploy train 'my tree.yaml' --fresh`" in text
+
+
+@pytest.mark.parametrize(
+    ("release", "remedy"),
+    [
+        ("0.12.0", "Upgrade: hierfl deploy tree.yaml --apply"),
+        ("99.0.0", "Install hierfl 99.0.0 on this computer."),
+    ],
+)
+def test_another_release_is_a_problem_if_the_machines_differ(trained, hierfl, release, remedy):
+    trained.set_release("pi-2", release)
+    done = hierfl(*STATUS, "--check")
+    assert done.code == 1 and "The machines have different releases" in done.out
+    assert f"hierfl {release} is on pi-2, and {__version__} on this computer. {remedy}" in done.out
+
+    trained.set_release("pi-1", release)
+    trained.set_release("hub", release)
+    done = hierfl(*STATUS, "--check")
+    assert done.code == 0 and f"hierfl {release} is on hub, pi-1" in done.out and remedy in done.out

@@ -108,9 +108,15 @@ def test_a_lost_connection_stops_only_the_watching(trained, play, hierfl) -> Non
     assert "To follow it again: hierfl deploy train tree.yaml" in done.err
 
 
-def test_a_cloud_that_would_not_begin_is_named(trained, hierfl) -> None:
-    trained.write_status(1, 0, "pause.json")  # as 0.10.0 writes it
-    assert "Install this release first: hierfl deploy tree.yaml --apply" in hierfl(*TRAIN).err
+def test_a_machine_with_another_release_is_named(trained, hierfl) -> None:
+    trained.set_release("pi-1", "0.12.0")
+    done = hierfl(*TRAIN)
+    assert done.code == 2 and "hierfl 0.12.0 is on pi-1" in done.err
+    assert "Upgrade: hierfl deploy train tree.yaml --apply" in done.err
+    assert not (trained.runs / ".run-request.json").exists()
+
+
+def test_a_stopped_cloud_is_named(trained, hierfl) -> None:
     trained.set_unit("hub", "hierfl-cloud", ActiveState="inactive")
     assert "Start the nodes: hierfl deploy start tree.yaml" in hierfl(*TRAIN).err
     assert not (trained.runs / ".run-request.json").exists()
