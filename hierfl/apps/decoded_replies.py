@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -63,9 +63,7 @@ class DecodedReplyRecorder:
         self._ranks: dict[str, int] = {}
 
     def intercept_grids(self) -> AbstractContextManager[None]:
-        """Record until the context ends, unless an earlier release has begun the journal."""
-        if self._journal.earlier_release is not None:
-            return nullcontext()
+        """Record until the context ends."""
         wrappers: dict[str, GridMethod] = {
             "send_and_receive": self._send_and_receive,
             "push_messages": self._push_messages,
@@ -73,8 +71,17 @@ class DecodedReplyRecorder:
         }
         return intercept_methods(
             CompressedGrid,
-            {name: partial(_wrap_outermost, wrapper) for name, wrapper in wrappers.items()},
+            {name: partial(self._wrap_outermost, wrapper) for name, wrapper in wrappers.items()},
         )
+
+    def _wrap_outermost(
+        self, wrapper: GridMethod, method: GridMethod, grid: Grid, *arguments: Any, **options: Any
+    ) -> Any:
+        """Call a method through its wrapper, except during a call of another wrapped method."""
+        # The link replays a flat exchange itself, since that was saved as it travelled.
+        if recorded_call.get() is not None or self._journal.is_next_flat:
+            return method(*arguments, **options)
+        return wrapper(method, grid, *arguments, **options)
 
     def _send_and_receive(
         self, method: GridMethod, grid: Grid, messages: Iterable[Message], **options: Any
@@ -163,15 +170,6 @@ class DecodedReplyRecorder:
         notes = serialize_replies(batch.call.make_attendance_replies(batch.first_message))
         call = batch.call
         self._link.save_replies(batch.digest, call.nodes, batch.replies + notes, call.exchanges)
-
-
-def _wrap_outermost(
-    wrapper: GridMethod, method: GridMethod, grid: Grid, *arguments: Any, **options: Any
-) -> Any:
-    """Call a method through its wrapper, except during a call of another wrapped method."""
-    if recorded_call.get() is not None:
-        return method(*arguments, **options)
-    return wrapper(method, grid, *arguments, **options)
 
 
 @contextmanager

@@ -35,14 +35,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from flwr.app import Message, RecordDict
+from flwr.app import ConfigRecord, Message, RecordDict
 
 from hierfl.apps.journal_files import DIGEST_BYTES, JournalFiles, StoredEntry
 from hierfl.errors import HierflError, IncompatibleReleaseError, RunFailed
 from hierfl.file_names import RunFiles
-from hierfl.flower.edges import node_metrics
 from hierfl.flower.link.app_messages import SECURE_AGGREGATION_STAGES, begins_secure_aggregation
-from hierfl.flower.wire import ONEBIT_RECORD_KEY
 from hierfl.link import frames
 from hierfl.link.flower_compat import (
     MessageSerializer,
@@ -52,9 +50,18 @@ from hierfl.link.flower_compat import (
     metadata_to_bytes,
 )
 from hierfl.link.frames import WireFrame
+from hierfl.migrate.journal import (
+    JournalMigration,
+    RecordChange,
+    SavedExchange,
+    Seeds,
+    SentBatch,
+    find_former_seeds,
+)
 from hierfl.process.replace_file import replace_file
 from hierfl.process.retry import retry_temporary_errors
 from hierfl.runs.earlier_results import copy_results_aside, find_unused_path, link_or_copy
+from hierfl.version import __version__
 
 log = logging.getLogger(__name__)
 
@@ -72,8 +79,6 @@ models.
 
 _LIMIT_ERRORS = (errno.EDQUOT, errno.EFBIG)
 """The errors of a journal that has outgrown a limit, of which the free space shows nothing."""
-
-LAST_RELEASE_WITH_ENCODED_REPLIES = "0.5.0"
 
 
 @dataclass(frozen=True)
@@ -101,16 +106,12 @@ class ReplyJournal:
 
     Args:
         folder: the folder of the files; created if it does not exist.
-        release: the release that began the run, if the folder has a journal of an earlier one.
+        release: the release that began the run.
 
     Attributes:
         run: the run's identifier, which does not change when the cloud restarts.
-        has_pushes: whether the exchanges of `push_messages` are saved, too. Journals begun by
-            release 0.2.0 do not have them.
-        earlier_release: the release that began the journal, if that saved compressed exchanges as
-            they travelled; None: they are saved by `DecodedReplyRecorder`.
-        has_unmeasured_steps: whether release 0.6.0 or an earlier one has saved compressed replies.
-        has_plain_bytes: whether release 0.7.0 or an earlier one has saved compressed replies.
+        first_release: the argument `release`.
+        is_of_other_release: whether another release has written the last of the files.
         unused_folder: the subfolder to which this process has moved files; None: it has moved none.
         recalled: the number of exchanges whose replies `recall_replies` has returned.
         on_recall: called with the note of each recalled exchange; see `save_replies`.
@@ -120,9 +121,10 @@ class ReplyJournal:
 
     Raises:
         RunFailed: if the folder cannot be written to.
+        IncompatibleReleaseError: if a file has a later format.
     """
 
-    def __init__(self, folder: Path, release: str = LAST_RELEASE_WITH_ENCODED_REPLIES) -> None:
+    def __init__(self, folder: Path, release: str = __version__) -> None:
         self._folder = folder
         self._next_number = 1
         self._files = JournalFiles(folder)
@@ -139,35 +141,37 @@ class ReplyJournal:
         # A single thread, so that entries are written in order.
         self._executor = ThreadPoolExecutor(1, "journal")
         self._pending_write: Future[RunFailed | None] | None = None
+        self.first_release = release
+        self._migration = JournalMigration(folder, release)
+        headers = [*map(self._files.read_header, self._files.list_numbers())]
+        self.is_of_other_release = any(header.release != __version__ for header in headers[-1:])
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            is_older = (folder / "run").exists() and not (folder / "seed").exists()
-            if not (folder / "run").exists():
-                (folder / "pushes").touch()
-                (folder / "decoded").touch()
-            self.earlier_release = None if (folder / "decoded").exists() else release
-            self.has_pushes = (folder / "pushes").exists()
-            self.has_unmeasured_steps = self._predates_marker("measured-steps")
-            self.has_plain_bytes = self._predates_marker("deflated-bytes")
-            # `run` is written last: a folder that has it without `seed` is from an earlier release.
-            self._secret = "" if is_older else _get_or_create_identifier(folder / "seed")
+            # The secret comes first, since a folder with only the identifier counts as complete.
+            self._seeds = find_former_seeds(folder) or _get_or_create_seeds(folder / "seed")
             self.run = _get_or_create_identifier(folder / "run")
             self._first_free_bytes = _read_free_bytes(folder)
         except OSError as error:
             raise self._make_write_error(error) from None
 
-    def _predates_marker(self, name: str) -> bool:
-        """Return whether compressed replies were saved without a marker file; else create it."""
-        marker = self._folder / name
-        if not marker.exists() and self._has_compressed_replies():
-            return True
-        marker.touch()
-        return False
+    @property
+    def is_next_flat(self) -> bool:
+        """Whether the next saved exchange is flat if it is compressed; see `flat_replay`."""
+        with self._lock:
+            saved = self._read_next_entry()
+        return saved is not None and self._migration.is_flat(saved.stored.format)
 
-    def _has_compressed_replies(self) -> bool:
-        entries = filter(None, map(self._read_entry, range(1, self.remaining_exchanges + 1)))
-        replies = (reply for entry in entries for reply in _parse_replies(entry.replies))
-        return any(reply.has_content() and _is_compressed(reply) for reply in replies)
+    @property
+    def omits_pushes(self) -> bool:
+        """Whether the journal lacks the pushed exchanges before its next saved exchange."""
+        with self._lock:
+            saved = self._read_next_entry()
+        return saved is not None and self._migration.omits_pushes(saved.stored.format)
+
+    @property
+    def replay_warnings(self) -> list[str]:
+        """The warnings about the replies that have been recalled."""
+        return sorted(self._migration.warnings)
 
     @property
     def remaining_exchanges(self) -> int:
@@ -197,13 +201,11 @@ class ReplyJournal:
         """Seed the global generators of Python, NumPy and PyTorch with a secret of the run.
 
         Nodes must not be able to learn or guess the seed, because Flower draws the noise of
-        differential privacy from NumPy's generator. Runs begun by earlier releases have no secret,
-        and keep the run's identifier as their seed.
+        differential privacy from NumPy's generator.
         """
-        seed = int(self._secret or self.run, 16)
+        seed, numpy_seed = self._seeds
         random.seed(seed)
-        words = np.frombuffer(bytes.fromhex(self._secret), "<u4")
-        np.random.seed(words if self._secret else seed % 2**32)
+        np.random.seed(numpy_seed)
         if torch := sys.modules.get("torch"):
             torch.manual_seed(seed % 2**63)
 
@@ -250,25 +252,19 @@ class ReplyJournal:
 
         Args:
             request_digest: the result of `start_hashing` for the messages.
-            messages: the messages, to recognize the forms in which earlier releases sent them.
+            messages: the messages.
 
         Raises:
-            IncompatibleReleaseError: if an earlier release has saved other compressed messages.
+            IncompatibleReleaseError: see `JournalMigration.count_answers`.
         """
         with self._lock:
             saved = self._read_next_entry()
             if saved is None:
                 return None
             entries = [saved]
-            if (
-                saved.request_digest != request_digest.result()
-                # Earlier releases sent no record for edges.
-                and saved.request_digest != digest_messages(messages, node_metrics.NODE_METRICS_KEY)
-                and not (entries := self._read_entries_by_node(messages))
-            ):
-                if self.earlier_release and any(map(_is_compressed, messages)):
-                    self._failure = self._make_refusal()
-                    raise self._failure
+            if saved.request_digest != request_digest.result():
+                entries = self._find_migrated_entries(messages)
+            if not entries:
                 self.has_diverged = True
                 self._set_aside_remaining()
                 return None
@@ -278,7 +274,35 @@ class ReplyJournal:
                 self._files.remember_parts(entry.stored.locations)
                 self.on_recall(entry.stored.note)
             self._prefetched = None
-        return [reply for entry in entries for reply in _parse_replies(entry.replies)]
+        return [reply for entry in entries for reply in self._load_replies(entry)]
+
+    def _find_migrated_entries(self, messages: Sequence[Message]) -> list[_JournalEntry]:
+        """Return the next entries if they answer messages despite their digests; otherwise []."""
+        entries = []
+
+        def iter_exchanges() -> Iterator[SavedExchange]:
+            number = self._next_number
+            while (entry := self._read_entry(number)) is not None:
+                entries.append(entry)
+                headers = [reply.metadata for reply in _parse_replies(entry.replies)]
+                senders = {(header.src_node_id, header.message_type) for header in headers}
+                file = self._files.get_path(number)
+                yield SavedExchange(file, entry.stored.format, entry.request_digest, senders)
+                number += 1
+
+        try:
+            count = self._migration.count_answers(_describe_batch(messages), iter_exchanges())
+        except IncompatibleReleaseError as error:
+            self._failure = error
+            raise
+        return entries[:count]
+
+    def _load_replies(self, entry: _JournalEntry) -> list[Message]:
+        replies = _parse_replies(entry.replies)
+        for reply in replies:
+            if reply.has_content():
+                self._migration.migrate_reply(reply.content, entry.stored.format)
+        return replies
 
     def set_aside_remaining(self) -> None:
         """Take the exchanges that were not replayed out of the journal; they do not fit the run."""
@@ -335,15 +359,6 @@ class ReplyJournal:
         finally:
             if self._failure is not None:
                 raise self._failure
-
-    def _make_refusal(self) -> IncompatibleReleaseError:
-        return IncompatibleReleaseError(
-            str(self._folder),
-            f"hierfl {self.earlier_release} began this run with compression, and its saved replies "
-            "do not fit the messages of this round; all replies are kept",
-            "Finish the run with the release that ran it last. To train again from this round, "
-            f"delete {self._files.get_path(self._next_number).name} and the files after it.",
-        )
 
     def save_replies(
         self,
@@ -429,18 +444,6 @@ class ReplyJournal:
                 self._set_aside_remaining()
         return self._prefetched
 
-    def _read_entries_by_node(self, messages: Sequence[Message]) -> list[_JournalEntry]:
-        """Return the next exchanges if they hold these messages, one each; otherwise [].
-
-        Up to 0.4.0, Flower's older ServerApps sent each message by itself, in any order.
-        """
-        if self.earlier_release is None:
-            return []
-        numbers = range(self._next_number, self._next_number + len(messages))
-        entries = [*filter(None, map(self._read_entry, numbers))]
-        wanted = sorted(digest_messages([message]) for message in messages)
-        return entries if sorted(saved.request_digest for saved in entries) == wanted else []
-
     def _set_aside_remaining(self) -> None:
         self._prefetched = None
         numbers = range(self._next_number, self._next_number + self.remaining_exchanges)
@@ -476,11 +479,6 @@ def _read_free_bytes(folder: Path) -> float:
     return usage.free if usage.total else math.inf  # some network file systems report no size
 
 
-def _is_compressed(message: Message) -> bool:
-    # A bundle puts a number before the record's name.
-    return any(name.endswith(ONEBIT_RECORD_KEY) for name in message.content)
-
-
 def _parse_replies(data: memoryview) -> list[Message]:
     replies = []
     file = BytesIO(data)
@@ -507,6 +505,12 @@ def serialize_replies(replies: Sequence[Message]) -> list[bytes]:
     return parts
 
 
+def _get_or_create_seeds(file: Path) -> Seeds:
+    """Return the seeds that follow from the secret in a file; see `_get_or_create_identifier`."""
+    secret = _get_or_create_identifier(file)
+    return int(secret, 16), np.frombuffer(bytes.fromhex(secret), "<u4").tolist()
+
+
 def _get_or_create_identifier(file: Path) -> str:
     """Return 32 random hex digits from a file; if it is missing or damaged, write a new one.
 
@@ -520,17 +524,26 @@ def _get_or_create_identifier(file: Path) -> str:
     return found.decode()
 
 
-def digest_messages(messages: Sequence[Message], without: str | None = None) -> bytes:
+def _describe_batch(messages: Sequence[Message]) -> SentBatch:
+    contents = {id(message.content): message.content for message in messages}
+    return SentBatch(
+        [(message.metadata.dst_node_id, message.metadata.message_type) for message in messages],
+        [named_record for content in contents.values() for named_record in content.items()],
+        lambda part, change: digest_messages(messages[part], change),
+    )
+
+
+def digest_messages(messages: Sequence[Message], change: RecordChange | None = None) -> bytes:
     """Return the SHA-256 of messages, which does not depend on their order.
 
     Content that several messages share is hashed once.
 
     Args:
         messages: the messages.
-        without: the name of a record that is left out of the digest; None: all records are hashed.
+        change: returns what is hashed in place of a ConfigRecord; None: the record itself.
     """
     contents = {id(message.content): message.content for message in messages}
-    digests = {key: _digest_content(content, without) for key, content in contents.items()}
+    digests = {key: _digest_content(content, change) for key, content in contents.items()}
     parts = sorted(
         f"{message.metadata.dst_node_id} {message.metadata.message_type} ".encode()
         + digests[id(message.content)]
@@ -539,9 +552,19 @@ def digest_messages(messages: Sequence[Message], without: str | None = None) -> 
     return hashlib.sha256(b"".join(parts)).digest()
 
 
-def _digest_content(content: RecordDict, without: str | None) -> bytes:
-    if without is not None:
-        content = RecordDict({name: record for name, record in content.items() if name != without})
+def _change_records(content: RecordDict, change: RecordChange) -> RecordDict:
+    changed = RecordDict()
+    for name, record in content.items():
+        if not isinstance(record, ConfigRecord):
+            changed[name] = record
+        elif (values := change(name, dict(record))) is not None:
+            changed[name] = ConfigRecord(values)
+    return changed
+
+
+def _digest_content(content: RecordDict, change: RecordChange | None) -> bytes:
+    if change is not None:
+        content = _change_records(content, change)
     rest, payloads = detach_payloads(content)
     digest = hashlib.sha256(content_to_bytes(rest))
     for payload in payloads:

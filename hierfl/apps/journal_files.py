@@ -1,10 +1,9 @@
 """The files of a `ReplyJournal`, which hold each distinct array once.
 
 An entry is a note and a sequence of parts, such as the data of an array. Its file has a line with
-the format's number, the parts that no earlier file has, a table with the `_PartLocation` of the
-note and of all parts, the table's length and its SHA-256. Numbers have 8 bytes, little endian.
-
-Up to 0.9.0, a file had no note, and was the SHA-256 of all parts followed by the parts.
+the format's number and the release, the parts that no earlier file has, a table with the
+`_PartLocation` of the note and of all parts, the table's length and its SHA-256. Numbers have 8
+bytes, little endian.
 """
 
 from __future__ import annotations
@@ -16,20 +15,26 @@ import re
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from itertools import count, groupby, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from hierfl.errors import IncompatibleReleaseError
+from hierfl.migrate.journal import read_format_1
 from hierfl.process.replace_file import replace_file, sync_files
+from hierfl.version import __version__
+
+JOURNAL_FORMAT = 3
 
 DIGEST_BYTES = 32
 
 MAX_REMEMBERED_PARTS = 65_536
 """Limits the memory: a part is stored again if so many others have come since its last use."""
 
-_MAGIC = b"hierfl replies 2\n"
-_MAGIC_PATTERN = re.compile(rb"hierfl replies [0-9]+")
+_FIRST_LINE = f"hierfl replies {JOURNAL_FORMAT} {__version__}\n".encode()
+_FIRST_LINE_PATTERN = re.compile(rb"hierfl replies ([0-9]+) ?([!-~]*)")
+_MAX_FIRST_LINE_BYTES = 100
 _LOCATION = struct.Struct(f"<{DIGEST_BYTES}sQQQ")
 _TRAILER = struct.Struct(f"<Q{DIGEST_BYTES}s")
 
@@ -43,9 +48,17 @@ class _PartLocation(NamedTuple):
     size: int
 
 
-class StoredEntry(NamedTuple):
-    """An entry's note, its joined parts, and the locations of the note and the parts."""
+class EntryHeader(NamedTuple):
+    """The format of an entry's file, and the release that has written it; "" if that is unknown."""
 
+    format: int
+    release: str
+
+
+class StoredEntry(NamedTuple):
+    """An entry's format and note, its joined parts, and the locations of the note and the parts."""
+
+    format: int
     note: bytes
     data: memoryview
     locations: Sequence[_PartLocation] = ()
@@ -93,7 +106,7 @@ class JournalFiles:
         digests = {key: hashlib.sha256(part).digest() for key, part in objects.items()}
         locations: dict[bytes, _PartLocation] = {}
         new_parts = []
-        size = len(_MAGIC)
+        size = len(_FIRST_LINE)
         for key, digest in digests.items():
             if digest in self._locations:
                 locations[digest] = self._locations[digest]
@@ -107,7 +120,9 @@ class JournalFiles:
             return False
         if durable and not self._is_synced:
             sync_files(self._folder, "*.replies")
-        replace_file(self.get_path(number), _MAGIC, *new_parts, table, trailer, durable=durable)
+        replace_file(
+            self.get_path(number), _FIRST_LINE, *new_parts, table, trailer, durable=durable
+        )
         self._is_synced = durable
         self.written_bytes += size
         self.remember_parts(locations.values())
@@ -121,29 +136,45 @@ class JournalFiles:
         while len(self._locations) > MAX_REMEMBERED_PARTS:
             self._locations.popitem(last=False)
 
+    def read_header(self, number: int) -> EntryHeader:
+        """Return what the first line of an entry's file says.
+
+        Raises:
+            IncompatibleReleaseError: if the file has a later format.
+        """
+        path = self.get_path(number)
+        line = b""
+        with suppress(OSError), path.open("rb") as file:  # `read_entry` finds the damage
+            line = file.readline(_MAX_FIRST_LINE_BYTES)
+        match = _FIRST_LINE_PATTERN.match(line)
+        if match is None:
+            return EntryHeader(1, "")
+        header = EntryHeader(int(match[1]), match[2].decode())
+        if header.format > JOURNAL_FORMAT:
+            raise IncompatibleReleaseError(
+                str(path),
+                f"was written by a later release, and has format {header.format}; hierfl "
+                f"{__version__} reads the formats up to {JOURNAL_FORMAT}",
+                "Upgrade hierfl to resume the run.",
+            )
+        return header
+
     def read_entry(self, number: int) -> StoredEntry | None:
         """Return an entry; None if it cannot be read, or is damaged.
 
         Raises:
-            IncompatibleReleaseError: if a later release has written it in another format.
+            IncompatibleReleaseError: if its file has a later format.
         """
         path = self.get_path(number)
+        stored_format = self.read_header(number).format
         try:
-            with path.open("rb") as file:
-                magic = file.read(len(_MAGIC))
-            if magic == _MAGIC:
-                locations = _read_table(path)
-                note, *parts = self._read_parts(locations)
-                return StoredEntry(note, memoryview(b"".join(parts)), locations)
-            if not _MAGIC_PATTERN.match(magic):
-                data = memoryview(path.read_bytes())
-                _check_digest(data[DIGEST_BYTES:], bytes(data[:DIGEST_BYTES]))
-                return StoredEntry(b"", data[DIGEST_BYTES:])
+            if stored_format == 1:
+                return StoredEntry(stored_format, b"", read_format_1(path))
+            locations = _read_table(path)
+            note, *parts = self._read_parts(locations)
         except (OSError, ValueError):
             return None
-        raise IncompatibleReleaseError(
-            str(path), "was written by a later release", "Upgrade hierfl to resume the run."
-        )
+        return StoredEntry(stored_format, note, memoryview(b"".join(parts)), locations)
 
     def read_note(self, number: int) -> dict[str, Any]:
         """Return an entry's note, which is JSON; {} if it has none, or cannot be read."""
@@ -177,7 +208,7 @@ def _read_table(path: Path) -> list[_PartLocation]:
     return [_PartLocation(*row) for row in _LOCATION.iter_unpack(table)]
 
 
-def _check_digest(data: bytes | memoryview, digest: bytes) -> None:
+def _check_digest(data: bytes, digest: bytes) -> None:
     if hashlib.sha256(data).digest() != digest:
         raise ValueError("wrong checksum")
 
@@ -185,7 +216,7 @@ def _check_digest(data: bytes | memoryview, digest: bytes) -> None:
 def count_saved_rounds(folder: Path) -> int | None:
     """Return the last round whose training a journal's folder has, or 0 if it has none.
 
-    The result is None if the last entry does not name its round, as up to release 0.10.0.
+    The result is None if the last entry does not name its round.
     """
     files = JournalFiles(folder)
     notes = [*map(files.read_note, files.list_numbers())]

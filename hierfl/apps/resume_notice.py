@@ -9,6 +9,7 @@ from hierfl.apps.journal import ReplyJournal
 from hierfl.apps.rounds import AppRoundTracker
 from hierfl.apps.state_tracking import StateLedger
 from hierfl.units import join_names
+from hierfl.version import __version__
 
 REPLAY_NOTE = (
     "note: the ServerApp has run again from its beginning, on the saved replies. A file that it "
@@ -53,7 +54,17 @@ class ResumeNotice:
                 self._is_due = False
                 self._conclude_replay()
                 if self._journal.recalled:
-                    self._say(REPLAY_NOTE)
+                    self._describe_replay()
+
+    def _describe_replay(self) -> None:
+        if self._journal.is_of_other_release:
+            self._say(
+                f"hierfl {self._journal.first_release} began this run; it goes on from its saved "
+                f"rounds under the rules of hierfl {__version__}"
+            )
+        for line in self._journal.replay_warnings:
+            self._warn(line)
+        self._say(REPLAY_NOTE)
 
     def _conclude_replay(self) -> None:
         """Say where the run goes on, and keep the results of rounds that are to be repeated."""

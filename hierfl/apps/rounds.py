@@ -53,7 +53,7 @@ from hierfl.runs.metric_keys import get_line_columns
 from hierfl.runs.node_recorder import NodeRecorder
 from hierfl.runs.node_table import EVALUATE_PHASE, TRAIN_PHASE
 from hierfl.runs.participation import drop_unused_names
-from hierfl.telemetry.progress import AppTotals, DeviceStates, LinkTraffic, StepDone, VotesCounted
+from hierfl.telemetry.progress import AppTotals, DeviceStates, LinkTraffic, StepDone
 from hierfl.telemetry.tier_traffic import TierTraffic
 
 LEGACY_METRIC_RECORDS = ("fitres.metrics", "evaluateres.metrics")
@@ -212,9 +212,7 @@ class AppRoundTracker(View):
         """Record restarts, and the voters, failures and traffic that edges and regions report."""
         match event:
             case Listening():
-                # The run of an earlier release may yet be refused, and must then be unchanged.
-                if not self._totals.earlier or "processes" in self._totals.earlier:
-                    self._save_totals()  # so that the next cloud counts a restart, however soon
+                self._save_totals()  # so that the next cloud counts a restart, however soon
                 if self._totals.earlier:
                     self._view.handle(Problem("the cloud has restarted"))
             case EdgeProgress(node, AppTotals() as totals):
@@ -222,9 +220,6 @@ class AppRoundTracker(View):
                     self._view.handle(Problem(f"{node} has restarted"))
             case EdgeProgress(node, StepDone(voters=voters)):
                 self._voters[node] = voters
-            case EdgeProgress(node, VotesCounted(votes)) if node != CLOUD:
-                if node not in self._reported.latest:  # edges of 0.9.0 send no totals
-                    self.add_votes(node, VoteCounts(*votes))
             case EdgeProgress(_, DeviceStates(states)):
                 self.failures |= {
                     name: why for name, state, _, why in states if state == FAILED_NODE_STATE
@@ -444,8 +439,7 @@ class AppRoundTracker(View):
 
     def _count_plain_bytes(self, links: Iterable[str]) -> dict[str, int] | None:
         """Return the payload by link without compression and votes; None if a part is unknown."""
-        has_older_edges = bool({*self._counters_by_node} - {*self._reported.latest})
-        if self._plain_traffic is None or has_older_edges or self._totals.lacks_plain_bytes:
+        if self._plain_traffic is None or self._totals.lacks_plain_bytes:
             return None
         sums = Counter(self._plain_traffic.count_by_link(self._tree)) + self._reported.plain_bytes
         counts = {link: sums[link] for link in links}

@@ -28,6 +28,7 @@ from hierfl.apps.app import (
 from hierfl.apps.awaited_replies import AwaitedReplyReporter
 from hierfl.apps.decoded_replies import DecodedReplyRecorder
 from hierfl.apps.early_end import ServerAppFailed, close_rounds_for_resume
+from hierfl.apps.flat_replay import replay_flat_exchanges
 from hierfl.apps.journal import ReplyJournal
 from hierfl.apps.members import make_exchange_members
 from hierfl.apps.problem_printer import (
@@ -39,7 +40,6 @@ from hierfl.apps.resume_notice import ResumeNotice
 from hierfl.apps.rounds import AppRoundTracker
 from hierfl.apps.server_grid import NodesChanged, ServerAppGrid
 from hierfl.apps.shared_grid import FlowerAppGrid
-from hierfl.apps.stored_compression import keep_stored_compression
 from hierfl.apps.strategy_calls import StrategyInterceptor
 from hierfl.apps.traffic_totals import get_vote_counts, summarize_votes
 from hierfl.apps.votes import VoteReporter, list_final_vote_warnings, set_vote_timeouts
@@ -118,7 +118,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     journal = _open_journal(out)
     warnings = ResultWarnings(out, print_and_log, is_resumed=journal.has_started_again)
     compressors: list[Compressor] = []
-    adopt_compressors = partial(_adopt_compressors, config, journal, compressors, warnings)
+    adopt_compressors = partial(_adopt_compressors, config, compressors, warnings)
     with adopt_compressors():  # `OneBit` may be made on import
         app = _load_server_app(flower_app, journal)
     wait_for_address(config.cloud.address, report=print_and_log)
@@ -171,6 +171,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
             close_rounds_for_resume(out, grid, journal, rounds),
             interceptor.intercept_strategies(),
             DecodedReplyRecorder(grid, journal).intercept_grids(),
+            replay_flat_exchanges(journal),
             adopt_compressors(),
             journal.enforce_refusal(),
         ):
@@ -241,9 +242,9 @@ def _print_results(
 
 @contextmanager
 def _adopt_compressors(
-    config: Config, journal: ReplyJournal, compressors: list[Compressor], warnings: ResultWarnings
+    config: Config, compressors: list[Compressor], warnings: ResultWarnings
 ) -> Iterator[None]:
-    """Fit all new compressors to the topology and the journal, and keep the latest in a list."""
+    """Fit all new compressors to the topology, and keep the latest in a list."""
 
     def adopt(compressor: Compressor) -> None:
         exempt_arrays(compressor, config.app.exact_arrays if config.app else None)
@@ -258,7 +259,7 @@ def _adopt_compressors(
     # The topology's choice also holds for a wrapper in the app's code, so that both can be tried.
     end_class = _get_end_class(config)
     chosen = use_compressor_class(end_class) if end_class else nullcontext()
-    with chosen, keep_stored_compression(journal), observe_compressors(adopt):
+    with chosen, observe_compressors(adopt):
         yield
 
 

@@ -246,7 +246,7 @@ class FlowerAppGrid(LinkGrid):
         journal = self._journal
         if journal is not None and any(map(is_train_message, messages[:1])):
             self.first_training_number = self.first_training_number or journal.next_number
-        if journal is None or (pushed and not journal.has_pushes):
+        if journal is None or (pushed and journal.omits_pushes):
             return _LiveExchange(self, messages, timeout)
         if (call := recorded_call.get()) is not None:
             if call.is_replayed:

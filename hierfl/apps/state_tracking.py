@@ -168,7 +168,7 @@ class StateLedger:
         if not self._is_device(change.node):
             return "has lost the state of its strategy in a restart, and begins with a new one"
         if was_never_saved:
-            return "has lost its context.state, if it had one: hierfl up to 0.9.0 saved none"
+            return "has lost its context.state, if it had one: the saved rounds have none"
         remainder = "an earlier" if change.before else "an empty"
         return (
             f"has lost its context.state, and goes on with {remainder} one: its state folder has "
@@ -195,7 +195,7 @@ class StateLedger:
     def replay_note(self, data: bytes) -> None:
         """Restore the batches and the state versions that a note of `make_note` describes.
 
-        Releases up to 0.9.0 have saved empty notes.
+        An empty note stands for batches in which no node has saved its state.
         """
         if not data:
             self._has_unstamped_past = True

@@ -38,7 +38,7 @@ class StoredTrafficTotals:
     Args:
         file: where the totals are stored.
         line: the last line of metrics.jsonl. That line supplies the bytes of all finished rounds if
-            `file` is lost in a power cut, or if 0.7.0 or earlier has begun the run.
+            `file` is missing, as after a power cut.
 
     Attributes:
         earlier: the totals; without counts in a new run.
@@ -59,7 +59,7 @@ class StoredTrafficTotals:
 
     @property
     def lacks_plain_bytes(self) -> bool:
-        """Whether earlier messages were counted without their plain size, as up to 0.9.0."""
+        """Whether earlier messages were counted without their plain size."""
         return any(self.earlier.get("bytes", {}).values()) and "plain_bytes" not in self.earlier
 
     def add_earlier(self, kind: str, counts: Mapping[str, int]) -> dict[str, int]:

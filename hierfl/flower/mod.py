@@ -11,7 +11,8 @@ from flwr.app import Context, Error, Message, RecordDict
 from hierfl.errors import PayloadError
 from hierfl.flower.compression.flat.mod import ClientAppHandler, run_flat_mod
 from hierfl.flower.compression.node_end import NodeEnd
-from hierfl.flower.compression.payloads import LACKS_ARRAYS_REASON, is_compressed
+from hierfl.flower.compression.payloads import FORMAT, LACKS_ARRAYS_REASON, is_compressed
+from hierfl.flower.compression.refusals import make_other_format_error
 from hierfl.flower.link.app_messages import is_train_message
 from hierfl.flower.wire import LACKS_MODEL_ERROR_CODE, ONEBIT_RECORD_KEY
 
@@ -33,6 +34,7 @@ def onebit() -> ClientAppMod:
 def _run_onebit_mod(message: Message, context: Context, call_next: ClientAppHandler) -> Message:
     call_app = partial(_call_without_own_state, call_next)
     if not is_compressed(message.content):
+        _check_flat_format(message.content)
         return run_flat_mod(message, context, call_app)
     state = _pop_own_state(context)
     try:
@@ -55,6 +57,17 @@ def _run_onebit_mod(message: Message, context: Context, call_next: ClientAppHand
         return reply
     finally:
         context.state.update(state)
+
+
+def _check_flat_format(content: RecordDict) -> None:
+    """Raise ConfigError if a request is compressed, but not in the flat format of this mod."""
+    record = content.config_records.get(ONEBIT_RECORD_KEY)
+    if record is None or ("format" not in record and "finest" in record):
+        return
+    number = record.get("format")
+    if isinstance(number, int) and number > FORMAT:
+        raise make_other_format_error("the server", "at this node")
+    raise make_other_format_error("the server", "at the server")
 
 
 def _call_without_own_state(

@@ -1,4 +1,4 @@
-"""A Flower app that any release can run, and whose cloud dies in round 5 of 6 if it is told to.
+"""A Flower app that any release can run, and whose cloud dies in the round that `power-cut` names.
 
 It notes the nodes' rounds in the files `trained` and `evaluated`, and the models in `models`.
 """
@@ -46,7 +46,7 @@ def train_model(model, server_round, context):
 
 def observe_model(server_round, model):
     note("models", server_round, zlib.crc32(b"".join(array.tobytes() for array in model)))
-    if server_round == ROUNDS - 1 and Path("power-cut").exists():
+    if Path("power-cut").exists() and Path("power-cut").read_text() == str(server_round):
         Path("power-cut").unlink()
         os.kill(os.getpid(), signal.SIGKILL)
 

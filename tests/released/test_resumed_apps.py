@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 import yaml
-from hierfl.config.formats import APP_RUN_FORMAT
-from hierfl.config.stored_reading import read_stored_config
 
 from tests.released.history import unpack_release
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 
 RELEASES = {
+    "0.1.0": "fbc867d",
+    "0.2.0, first": "5af5381",
     "0.2.0": "373fd89",
     "0.4.0": "1aacf4de",
     "0.5.0": "0a630696",
@@ -29,6 +29,7 @@ RELEASES = {
     "0.9.0": "d77c58e0",
     "0.10.0": "f0fd1e17",
     "0.11.0": "258eee9f",
+    "0.12.0": "ddcee3c6",
 }
 RUN = Path("run")
 JOURNAL = RUN / "checkpoints/replies"
@@ -92,7 +93,7 @@ def write_topology(features: str) -> None:
         children = [{"name": "east", "devices": [*"ab"]}, {"name": "west", "devices": [*"cd"]}]
     tree = {"app": app, "restart": "never", "edges": children}
     Path("tree.yaml").write_text(yaml.safe_dump(tree))
-    Path("power-cut").touch()
+    Path("power-cut").write_text("5")
 
 
 def begin_run(hierfl: Command, release: str, features: str) -> set[str]:
@@ -116,6 +117,8 @@ def read_files(folder: Path) -> dict[str, bytes]:
 @pytest.mark.parametrize(
     ("release", "features"),
     [
+        ("0.1.0", "OneBit"),
+        ("0.2.0, first", "OneBit"),
         ("0.2.0", "OneBit"),
         ("0.4.0", "sampled edges"),
         ("0.4.0", "older sampled"),
@@ -132,6 +135,7 @@ def read_files(folder: Path) -> dict[str, bytes]:
         ("0.10.0", "compress relay"),
         ("0.11.0", "compress edges"),
         ("0.7.0", "OneBit loop sampled"),
+        ("0.12.0", "compress OneBit loop"),
         ("now", "compress sampled relay"),
         ("now", "compress OneBit loop"),
         ("now", "OneBit edges"),
@@ -142,16 +146,37 @@ def read_files(folder: Path) -> dict[str, bytes]:
 )
 def test_a_resumed_run_has_its_earlier_models_and_trains_only_the_rest(hierfl, release, features):
     before = begin_run(hierfl, release, features)
-    resumed = hierfl("now", f"{RESUME} --set quorum.heartbeat=9")  # this rewrites config.yaml
+    resumed = hierfl("now", RESUME)
     assert resumed.returncode == 0, resumed.stdout
     # The replies of round 5 may not have reached the disk.
     assert take_lines("trained") - {"5"} == {"6"}, resumed.stdout
-    if (release, features) != (
-        "0.4.0",
-        "older sampled",
-    ):  # it added floats in their order of arrival
+    assert resumed.stdout.count("under the rules of hierfl") == (release != "now"), resumed.stdout
+    # That run has added floats in their order of arrival.
+    if (release, features) != ("0.4.0", "older sampled"):
         assert {line for line in before if line[0] < "5"} <= take_lines("models")
     assert len((RUN / "metrics.jsonl").read_text().splitlines()) == 6
+
+
+@pytest.mark.parametrize(
+    ("release", "features"),
+    [("0.4.0", "OneBit sampled"), ("0.5.0", "OneBit loop"), ("0.6.0", "OneBit loop sampled")],
+)
+def test_a_run_that_has_been_continued_is_resumed_again(hierfl, release, features):
+    write_topology(features)
+    Path("power-cut").write_text("3")
+    hierfl(release, "run tree.yaml --out run")
+    saved = {file: file.read_bytes() for file in JOURNAL.glob("*.replies")}
+    first_models = {line for line in take_lines("models") if line[0] < "3"}
+    Path("power-cut").write_text("5")
+    continued = hierfl("now", RESUME)
+    assert "under the rules of hierfl" in continued.stdout
+    assert saved and {file: file.read_bytes() for file in saved} == saved
+    take_lines("trained")
+    before = {line for line in take_lines("models") if line[0] < "5"}
+    assert first_models < before
+    resumed = hierfl("now", RESUME)
+    assert resumed.returncode == 0 and "under the rules" not in resumed.stdout, resumed.stdout
+    assert take_lines("trained") - {"5"} == {"6"} and before <= take_lines("models")
 
 
 def test_a_restarted_cloud_goes_on_with_nodes_that_have_kept_their_arrays(hierfl):
@@ -180,7 +205,7 @@ def test_the_bytes_of_a_run_do_not_depend_on_a_restart_of_its_cloud(hierfl, rest
             assert 0.99 * count <= resumed[kind][link] <= most, (kind, link)
 
 
-def test_compressed_replies_of_a_release_that_do_not_fit_are_kept_for_it(hierfl):
+def test_compressed_replies_of_a_release_that_do_not_fit_are_kept(hierfl):
     begin_run(hierfl, "0.4.0", "OneBit")
     saved = read_files(JOURNAL)
     Path("other-model").touch()
@@ -190,14 +215,5 @@ def test_compressed_replies_of_a_release_that_do_not_fit_are_kept_for_it(hierfl)
     )
     assert read_files(JOURNAL) == saved and not take_lines("trained")
     Path("other-model").unlink()
-    finished = hierfl("0.4.0", RESUME)
+    finished = hierfl("now", RESUME)
     assert finished.returncode == 0 and take_lines("trained") - {"5"} == {"6"}, finished.stdout
-
-
-def test_an_earlier_release_refuses_a_new_run_and_keeps_its_replies(hierfl):
-    begin_run(hierfl, "now", "OneBit")
-    assert read_stored_config(RUN)["format"] == APP_RUN_FORMAT
-    saved = read_files(JOURNAL)
-    refused = hierfl("0.5.0", RESUME)
-    assert refused.returncode == 2 and f"has format {APP_RUN_FORMAT}" in refused.stdout
-    assert read_files(JOURNAL) == saved

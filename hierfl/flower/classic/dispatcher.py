@@ -6,12 +6,8 @@ each reply when it has it; see `SessionRelay`. Neither end waits for the other, 
 one round trip. The messages of a session are numbered, and a reply's position in a bundle is the
 number of its message.
 
-Pushing replies needs `SERIAL_OPTION` at both ends. If one end has release 0.7.0, replies travel in
-the answers to bundles, and the edge asks for another bundle with `READY_NOTICE`, which costs a
-second round trip.
-
-An edge that is one client, or of a release up to 0.6.0, ignores the session and answers each bundle
-as a whole. The parent recognizes such an edge by an answer that names no session.
+An edge that is one client ignores the session, and answers each bundle as a whole. The parent
+recognizes such an edge by an answer that names no session.
 """
 
 from __future__ import annotations
@@ -45,13 +41,10 @@ from hierfl.link.frames import WireFrame
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.roster import ChildRecord
 
-READY_NOTICE = b"replies"
-"""The progress message of an edge that has replies for the next bundle of its session."""
-
 SESSION_OPTION = "session"
 
 SERIAL_OPTION = "serial"
-"""A bundle's number in its session. An edge that pushes its replies repeats it in its answer."""
+"""A bundle's number in its session, by which the edge recognizes a repeated bundle."""
 
 MAX_OPEN_BUNDLES = MAX_UNREAD_FRAMES // 2
 
@@ -143,8 +136,8 @@ class MessageDispatcher:
             code = pb.Goodbye.FAILED if error else pb.Goodbye.DONE
             self.link.exchange.thread.call(self.link.roster.of(child).disconnect, code, error)
 
-    def note_ready_edge(self, child: int) -> None:
-        """Note an edge's `READY_NOTICE` or new stream; the next `pull` asks for its replies."""
+    def note_returned_edge(self, child: int) -> None:
+        """Note an edge's new stream; the next `pull` asks it to repeat its replies."""
         if (session := self._sessions.get(child)) and session.is_busy:
             session.has_replies = True
 
@@ -214,9 +207,9 @@ class _EdgeSession:
     Attributes:
         unsent: the messages for the next bundles, with their timeouts.
         dismissals: by node id, the errors of `MessageDispatcher.dismiss` for the next bundle.
-        has_replies: whether the edge may hold replies that it sends only when it is asked.
+        has_replies: whether replies may have been lost, which the edge repeats when it is asked.
         open_bundles: the ids on the link of the bundles that have no answer yet.
-        max_open_bundles: 1, until an answer shows that the edge recognizes repeated bundles.
+        max_open_bundles: 1, until an answer shows that the edge takes part in the session.
     """
 
     def __init__(self) -> None:
@@ -277,9 +270,9 @@ class _EdgeSession:
         """Return the replies in the edge's answer; raise PayloadError if it is malformed."""
         replies = bundle.unpack_replies(answer.content)
         self.open_bundles.remove(answer.metadata.reply_to_message_id)
-        if SERIAL_OPTION in answer.content[bundle.BUNDLE_KEY]:
+        if SESSION_OPTION in answer.content[bundle.BUNDLE_KEY]:
             self.max_open_bundles = MAX_OPEN_BUNDLES
-        if SESSION_OPTION not in answer.content[bundle.BUNDLE_KEY]:
+        else:
             self._arrays = SentArrays()
             self.has_replies = False
             replies = {

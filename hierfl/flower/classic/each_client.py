@@ -43,7 +43,7 @@ If the whole run ends meanwhile, a client that connects again at once does not m
 REJOIN_DELAY_S = 5.0
 """Seconds after which a client that a failed call has not ended joins again, once it has replied.
 
-Such a client is an edge with rounds of its own, or a client of an edge of a release up to 0.6.0.
+Such a client is an edge with rounds of its own.
 """
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import math
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -19,7 +18,6 @@ from flwr.app import Message, RecordDict
 
 from hierfl.errors import RunFailed
 from hierfl.flower.classic.dispatcher import (
-    READY_NOTICE,
     SERIAL_OPTION,
     SESSION_OPTION,
     MessageDispatcher,
@@ -29,9 +27,6 @@ from hierfl.flower.edges import bundle
 from hierfl.link.loop import CallInbox
 
 TIMEOUT_POLL_S = 0.05
-
-NOTICE_INTERVAL_S = 2.0
-"""Seconds after which a notice is sent again, since progress can be lost."""
 
 
 def is_session_bundle(request: Message) -> bool:
@@ -45,7 +40,6 @@ class SessionRelay:
     Args:
         dispatcher: reaches the edge's clients.
         inbox: the inbox of the dispatcher's link.
-        send_progress: sends progress to the parent; any thread may call it.
         push: sends a bundle of replies to the parent; any thread may call this function.
     """
 
@@ -53,15 +47,13 @@ class SessionRelay:
         self,
         dispatcher: MessageDispatcher,
         inbox: CallInbox,
-        send_progress: Callable[[bytes], None],
         push: Callable[[RecordDict], None],
     ) -> None:
         self._dispatcher = dispatcher
         self._inbox = inbox
-        self._send_progress = send_progress
         self._push = push
         self._session = ""
-        self._serial = 0  # of the last bundle; 0: the parent is of 0.7.0, and takes no pushes
+        self._serial = 0  # of the last bundle
         self._arrays = HeldArrays()
         self._numbers: dict[str, int] = {}  # of the unanswered messages, by their ids
         self._replies: dict[int, Message] = {}
@@ -99,12 +91,6 @@ class SessionRelay:
             self._replies.clear()
             self._unconfirmed.clear()
             self._serial = 0
-        if SERIAL_OPTION not in options:
-            self._dispatch_bundle(request, options)
-            self._pull_replies()
-            content = self._pack_replies(self._replies)
-            self._replies = {}
-            return Message(content, reply_to=request)
         if options[SERIAL_OPTION] > self._serial:  # a new stream repeats the unanswered bundles
             self._serial = options[SERIAL_OPTION]
             for number in json.loads(options["received"]):
@@ -112,9 +98,7 @@ class SessionRelay:
             if options.get("repeat"):
                 self._replies |= self._unconfirmed
             self._dispatch_bundle(request, options)
-        content = self._pack_replies({})
-        content.config_records[bundle.BUNDLE_KEY][SERIAL_OPTION] = options[SERIAL_OPTION]
-        return Message(content, reply_to=request)
+        return Message(self._pack_replies({}), reply_to=request)
 
     def _dispatch_bundle(self, request: Message, options: Any) -> None:
         self._arrays.restore_held_arrays(request.content)
@@ -136,17 +120,13 @@ class SessionRelay:
                 self._replies[number] = reply
 
     def _collect(self) -> None:
-        notice_due_at = 0.0
         with suppress(RunFailed):  # the link was aborted, since the run is over
             while True:
                 self._pull_replies()
-                if self._replies and self._serial:
+                if self._replies:
                     self._push(self._pack_replies(self._replies))
                     self._unconfirmed |= self._replies
                     self._replies = {}
                 if not self._is_collecting:  # pulling may have taken the call that wakes us
                     return
-                if self._replies and time.monotonic() > notice_due_at:
-                    self._send_progress(READY_NOTICE)
-                    notice_due_at = time.monotonic() + NOTICE_INTERVAL_S
                 self._inbox.run_one(self._inbox.now() + TIMEOUT_POLL_S)

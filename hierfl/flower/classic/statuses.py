@@ -1,7 +1,7 @@
 """Gives an unchanged client the status of gRPC that it would have had from Flower's server.
 
 The status of a client's call at the server travels down as the first word of the reason for its
-dismissal, so that edges of 0.7.0 or earlier can pass it on.
+dismissal, which edges pass on as it is.
 """
 
 from __future__ import annotations

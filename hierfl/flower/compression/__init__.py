@@ -9,5 +9,5 @@ two choices of steps. The steps of `Compressed` are in `bounded_steps`, which `b
 For `OneBit`, the server chooses the steps by what it measures: the steps of requests in
 `request_history` and `sensitivity`, and the steps of replies in `reply_history` and `rounds`.
 
-`flat` is the format of releases up to 0.5.0.
+`flat` is another format, for the codecs of `OneBit`.
 """

@@ -104,7 +104,7 @@ def round_bounded_update(
 ) -> tuple[RoundedUpdate, Floats] | None:
     """Round an array of a reply within the bound for its update; see `round_update`.
 
-    A `max_step` below `MIN_STEP` counts as None: it only makes nodes of 0.7.0 reply exactly.
+    A `max_step` below `MIN_STEP` counts as None, since the server has not measured the array yet.
     """
     if (difference := Difference.measure(values, base)) is None:
         return None

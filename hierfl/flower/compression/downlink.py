@@ -103,7 +103,7 @@ class RoundedArray:
         steps: the step to which each value is rounded.
         has_zeros: whether the level 0 is kept for zeros, and positive levels are higher by 1.
         dtype: the array's dtype.
-        value_range: the range of the exact array. Release 0.6.0 neither sends nor reads the range.
+        value_range: the range of the exact array; None: the values are not clipped.
     """
 
     levels: Integers

@@ -15,7 +15,7 @@ from hierfl.flower.compression.server_end import ServerEnd
 Compressor = ServerEnd | ModelCompressor
 """The server's end of either format."""
 
-_imposed_classes: list[type[Compressor]] = []
+_imposed_classes: list[type[ServerEnd]] = []
 _observers: list[Callable[[Compressor], None]] = []
 
 
@@ -35,14 +35,15 @@ def make_compressor(
     end_class: type[ServerEnd] = ServerEnd,
 ) -> Compressor:
     """Return a server's end; a codec of `OneBit` selects the flat format instead of `end_class`."""
-    specs = ["sign" if spec is None else spec for spec in (codec, downlink)]
-    chosen = _imposed_classes[-1] if _imposed_classes else end_class
     compressor: Compressor
-    if issubclass(chosen, ModelCompressor):
-        compressor = chosen(*specs)
-        compressor.sends_fractions = False  # the run's journal has the hashes of its messages
+    if codec is not None or downlink is not None:
+        compressor = ModelCompressor(
+            *("sign" if spec is None else spec for spec in (codec, downlink))
+        )
+    elif _imposed_classes:
+        compressor = _imposed_classes[-1]()
     else:
-        compressor = chosen() if codec is None and downlink is None else ModelCompressor(*specs)
+        compressor = end_class()
     for observe in _observers:
         observe(compressor)
     return compressor
@@ -72,8 +73,8 @@ def observe_compressors(observe: Callable[[Compressor], None]) -> Iterator[None]
 
 
 @contextmanager
-def use_compressor_class(compressor_class: type[Compressor]) -> Iterator[None]:
-    """Let new compressors of this process have the class that a topology or its run needs."""
+def use_compressor_class(compressor_class: type[ServerEnd]) -> Iterator[None]:
+    """Let new compressors of this process have the class that a topology has chosen."""
     _imposed_classes.append(compressor_class)
     try:
         yield

@@ -53,7 +53,6 @@ class NodeEnd:
         self._step_limits: dict[int, float] = {}
         self._exact_arrays: list[str] = []
         self._round_update = round_update
-        self._deflates_bytes = False
         self._errors = ArrayRecord()
         self._checksums = ConfigRecord()
 
@@ -71,7 +70,6 @@ class NodeEnd:
         self._exact_arrays = payloads.read_exact_arrays(content)
         is_bounded = payloads.has_flag(content, payloads.BOUNDED_KEY)
         self._round_update = round_bounded_update if is_bounded else round_update
-        self._deflates_bytes = payloads.has_flag(content, payloads.INFLATES_KEY)
         versions: dict[str, Any] = {}
         now_held = {}
         for place, array in arrays.items():
@@ -118,7 +116,7 @@ class NodeEnd:
                 position = struct.pack("<i", positions[source])
                 result = payloads.wrap_payload(array, Form.RETURNED, position)
             elif values is None:
-                result = payloads.deflate_bytes(array) if self._deflates_bytes else array
+                result = payloads.deflate_bytes(array)
             elif is_small(values) or not may_round:
                 result = array
             elif place in exempt or values.shape not in shapes or has_only_whole_numbers(values):

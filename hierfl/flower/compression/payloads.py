@@ -3,7 +3,8 @@
 A compressed array keeps its place, name, shape and dtype. Its `stype` is `COMPRESSED_STYPE`, and
 its data begin with a byte of `Form`. A ConfigRecord marks the message.
 
-Release 0.6.0 ignores further keys in that record, and further bytes at the end of an array.
+The journal of an app that sends the messages of `configure_train` itself has the digests of these
+bytes. So a change of them needs a step in `hierfl.migrate.journal`.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ FORMAT = 2
 """The number of this format; the flat format has none."""
 
 LACKS_ARRAYS_REASON = "this node needs the whole arrays"
-"""Begins the reason of an error reply. A node that knows only the flat format gives another."""
+"""Begins the reason of an error reply. A mod that cannot read this format gives another."""
 
 VERSION_BYTES = 8
 """The length of the hash that names an array as a node holds it."""
@@ -57,7 +58,7 @@ BOUNDED_KEY = "bounded"
 """In a request's record, optional: the node is to use the steps of `bounded_steps`."""
 
 INFLATES_KEY = "inflates"
-"""In a request's or reply's record, optional: the sender reads `Form.BYTES` (after 0.7.0)."""
+"""In each request's and reply's record: the sender knows all of `Form`."""
 
 MAX_PLAIN_BYTES = 1024
 """Texts and other bytes up to this size are not deflated."""
@@ -84,8 +85,8 @@ class Form(IntEnum):
 def make_request_record(session: str) -> ConfigRecord:
     """Return the record that marks a request.
 
-    To a node of a release up to 0.5.0, it is a record of the flat format for a model that the node
-    lacks. Such a node says so without calling its app, and then gets the flat format.
+    It is also a record of the flat format, for a model that no node has. So a mod that cannot read
+    this format says that it lacks the model, and does not call its app.
     """
     # Flower cannot count the size of a record with empty bytes or an empty list.
     flat = {"version": 1, "whole": False, "last": 0, "checksum": 0, "codecs": '["sign","sign"]'}
@@ -136,12 +137,13 @@ def make_reply_record() -> ConfigRecord:
 def is_compressed(content: RecordDict) -> bool:
     """Return whether a request or a reply has this format."""
     record = content.config_records.get(ONEBIT_RECORD_KEY)
-    return record is not None and record.get("format") == FORMAT
+    return record is not None and record.get("format") == FORMAT and INFLATES_KEY in record
 
 
 def is_flat(content: RecordDict) -> bool:
     """Return whether a request or a reply has the flat format."""
-    return ONEBIT_RECORD_KEY in content and not is_compressed(content)
+    record = content.config_records.get(ONEBIT_RECORD_KEY)
+    return record is not None and "format" not in record
 
 
 def wrap_payload(original: Array, form: Form, *parts: bytes) -> Array:

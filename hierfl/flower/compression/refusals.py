@@ -8,6 +8,7 @@ from flwr.app import Message
 
 from hierfl.errors import ConfigError
 from hierfl.flower.link.app_messages import CLIPPING_KEYS
+from hierfl.version import __version__
 
 
 def check_clipping(messages: Iterable[Message]) -> None:
@@ -23,6 +24,20 @@ def make_missing_mod_error(problem: str) -> ConfigError:
         "ClientApp",
         problem,
         "Add the mod to client_app.py, as the first: ClientApp(mods=[hierfl.flower.onebit()]).",
+    )
+
+
+def make_other_format_error(peer: str, place: str) -> ConfigError:
+    """Return the error for a peer whose compression this end would misread.
+
+    Args:
+        peer: the other end, such as "node 7".
+        place: the machine that has the older hierfl, such as "at node 7".
+    """
+    # The remedy is no hint, since Flower's error reply has only an exception's message.
+    return ConfigError(
+        "compression",
+        f"{peer} compresses in another format than hierfl {__version__}. Upgrade hierfl {place}.",
     )
 
 

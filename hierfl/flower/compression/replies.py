@@ -81,7 +81,7 @@ def _decode_array(array: Array, sent: Sequence[SentArray]) -> DecodedArray:
 
 
 def _add_base(difference: Floats, update: RoundedUpdate, base: SentArray) -> Floats:
-    start = read_floats(base.original) if update.kind.adds_to_exact else base.restore()
+    start = read_floats(base.original)
     if start is None or start.shape != difference.shape:
         raise PayloadError("an update does not fit its base")
     values: Floats = np.add(start, difference, dtype=difference.dtype, order="C")

@@ -25,8 +25,11 @@ from hierfl.flower.compression.arrays import (
     read_floats,
 )
 from hierfl.flower.compression.exemptions import ExactArrays, find_exempt_places, parse_exact_arrays
-from hierfl.flower.compression.flat.compressor import CompressedRequest, ModelCompressor
-from hierfl.flower.compression.refusals import check_clipping, make_missing_mod_error
+from hierfl.flower.compression.refusals import (
+    check_clipping,
+    make_missing_mod_error,
+    make_other_format_error,
+)
 from hierfl.flower.compression.replies import DecodedArray, decode_arrays
 from hierfl.flower.compression.reply_history import ArrayReply, ReplyHistory
 from hierfl.flower.compression.request_history import ArrayRecipients, RequestHistory
@@ -107,9 +110,7 @@ class BitCount:
 class ServerEnd:
     """Compresses each array of the messages for training and evaluation; see `NodeEnd`.
 
-    Its steps are the coarse ones of `OneBit`. Nodes of releases up to 0.5.0 refuse their first
-    message, and get the flat format from then on. Nodes of releases up to 0.7.0 refuse deflated
-    texts, so a repeated message has none, nor has any message after such a node's reply.
+    Its steps are the coarse ones of `OneBit`.
 
     Args:
         plain_nodes: the ids of the nodes whose messages stay as they are; the collection may change
@@ -117,7 +118,7 @@ class ServerEnd:
         exact_arrays: the arrays that are never rounded.
 
     Attributes:
-        down: counts the arrays of requests, without those in the flat format.
+        down: counts the arrays of requests.
         up: counts the arrays of the replies.
         rounds: what was learnt from the replies.
         exact_arrays: the result of `parse_exact_arrays`.
@@ -142,7 +143,6 @@ class ServerEnd:
         self.is_reported = False
         self.warn: Callable[[str], None] = flower_log.warning
         self._known_exemptions: set[str] = set()
-        self._has_warned_of_release = False
         self._session = str(next(_SESSION_COUNTER))
         self._versions = VersionStore()
         self._history = self.request_history_class(self._versions)
@@ -152,9 +152,6 @@ class ServerEnd:
         self._has_decoded = False
         self._has_rounded_reply = False
         self._has_error_reply = False  # since the last requests
-        self._deflates_bytes = True
-        self._flat = ModelCompressor("sign", "sign")
-        self._flat_nodes: set[int] = set()
 
     def __getstate__(self) -> dict[str, object]:
         """Let a copy warn in Flower's log: a run's list of warnings cannot be copied."""
@@ -181,9 +178,7 @@ class ServerEnd:
                 "its key in the ArrayRecord, or its position from 0"
             )
 
-    def encode_requests(
-        self, messages: Iterable[Message]
-    ) -> list[EncodedRequest | CompressedRequest]:
+    def encode_requests(self, messages: Iterable[Message]) -> list[EncodedRequest]:
         """Give the messages that can be compressed a new content; return a request for each.
 
         Raises:
@@ -195,16 +190,10 @@ class ServerEnd:
             if message.metadata.dst_node_id not in self._plain_nodes and _is_compressible(message)
         ]
         check_clipping(chosen)
-        if chosen:
-            self._has_error_reply = False
-        flat = [message for message in chosen if message.metadata.dst_node_id in self._flat_nodes]
-        others = [
-            message for message in chosen if message.metadata.dst_node_id not in self._flat_nodes
-        ]
-        return [*self._encode_flat(flat), *(self._encode_batch(others) if others else ())]
-
-    def _encode_flat(self, messages: list[Message]) -> list[CompressedRequest]:
-        return self._flat.encode_requests(messages)
+        if not chosen:
+            return []
+        self._has_error_reply = False
+        return self._encode_batch(chosen)
 
     def _encode_batch(self, messages: list[Message]) -> list[EncodedRequest]:
         groups = self._group_messages(messages)
@@ -266,9 +255,7 @@ class ServerEnd:
                 encoded = self._versions.encode(
                     sent, {member.held.get(place) for member in members}
                 )
-                if self._deflates_bytes and (
-                    plain := [held for held in encoded if encoded[held] is original]
-                ):
+                if plain := [held for held in encoded if encoded[held] is original]:
                     encoded |= dict.fromkeys(plain, payloads.deflate_bytes(original))
                 for group in members:
                     group.results[place] = sent, encoded[group.held.get(place)]
@@ -316,47 +303,35 @@ class ServerEnd:
             del self._held_by_node[next(iter(self._held_by_node))]
         return request
 
-    def encode_whole_model(
-        self, request: EncodedRequest | CompressedRequest
-    ) -> EncodedRequest | CompressedRequest:
+    def encode_whole_model(self, request: EncodedRequest) -> EncodedRequest:
         """Repeat a request in a new message, for a node that has replied that it lacks arrays."""
-        if isinstance(request, CompressedRequest):
-            return self._flat.encode_whole_model(request)
         metadata = request.message.metadata
         node = metadata.dst_node_id
         content = payloads.replace_arrays(
             request.content, (sent.original for sent in request.arrays)
         )
         message = Message(content, node, metadata.message_type, group_id=metadata.group_id)
-        if node in self._flat_nodes:
-            flat = self._encode_flat([message])
-            if flat:
-                return self._flat.encode_whole_model(flat[0])
-            return EncodedRequest(message, content, [], {}, 0)  # its first record is empty
         encoded = self._build_content(content, map(self._versions.encode_whole, request.arrays))
         held = {place: request.held[place] for place in list_arrays(content)}
         return self._start_request(message, encoded, request.arrays, held)
 
-    def decode_reply(self, reply: Message, request: EncodedRequest | CompressedRequest) -> bool:
+    def decode_reply(self, reply: Message, request: EncodedRequest) -> bool:
         """Give a reply the content that the app has made; return False if it is malformed.
 
         Raises:
-            ConfigError: if the node's ClientApp does not have the mod.
+            ConfigError: if the node's ClientApp does not have the mod, or the mod has another
+                format.
         """
-        if isinstance(request, CompressedRequest):
-            return self._flat.decode_reply(reply, request)
         node = request.message.metadata.dst_node_id
+        if _has_other_format(reply):
+            raise make_other_format_error(f"node {node}", f"at node {node}")
         if reply.has_error():
-            reason = reply.error.reason or ""
             if is_missing_model_reply(reply):
-                if payloads.LACKS_ARRAYS_REASON not in reason:
-                    self._flat_nodes.add(node)
-                    self._note_earlier_release(node)
-                    self._warn_of_ignored_exemptions(node)
-            elif not self._has_decoded and any(words in reason for words in _UNREADABLE_REASONS):
+                return True
+            reason = reply.error.reason or ""
+            if not self._has_decoded and any(words in reason for words in _UNREADABLE_REASONS):
                 raise make_missing_mod_error(f"node {node} cannot read a compressed model")
-            else:
-                self._has_error_reply = True
+            self._has_error_reply = True
             return True
         if not payloads.is_compressed(reply.content):
             if is_train_message(reply) and request.arrays:
@@ -368,8 +343,6 @@ class ServerEnd:
             log.warning("the reply of node %d is left out: %s", node, error)
             return False
         self._has_decoded = True
-        if not payloads.has_flag(reply.content, payloads.INFLATES_KEY):
-            self._note_earlier_release(node)
         self.up.add(reply.content)
         self.is_reported = False
         if is_train_message(request.message):
@@ -386,7 +359,7 @@ class ServerEnd:
         self, content: RecordDict, decoded: Sequence[DecodedArray], request: EncodedRequest
     ) -> None:
         node = request.message.metadata.dst_node_id
-        exempt = self._find_exempt_places(content)
+        self._find_exempt_places(content)  # an exemption may match only an array of the replies
         sent = dict(zip(request.held, request.arrays, strict=False))  # it begins with their places
         weight = _find_weight(content)
         replies = {}
@@ -396,8 +369,6 @@ class ServerEnd:
             if (values := read_floats(decoded_array.array)) is None or is_small(values):
                 continue
             self._has_rounded_reply |= bool(decoded_array.error)
-            if place in exempt and decoded_array.error:
-                self._warn_of_ignored_exemptions(node)
             for base in filter(None, (decoded_array.base, sent.get(place), *request.arrays)):
                 if getattr(read_floats(base.original), "shape", None) == values.shape:
                     payload = len(encoded.data), decoded_array.error
@@ -405,17 +376,13 @@ class ServerEnd:
                     break
         self.rounds.add_reply(node, replies)
 
-    def _note_earlier_release(self, node: int) -> None:
-        self._deflates_bytes = False
 
-    def _warn_of_ignored_exemptions(self, node: int) -> None:
-        if self.exact_arrays:
-            self._warn_of_release(node, "rounds the arrays of exact_arrays")
-
-    def _warn_of_release(self, node: int, problem: str) -> None:
-        if not self._has_warned_of_release:
-            self._has_warned_of_release = True
-            self.warn(f"warning: node {node} {problem}; upgrade hierfl there, and at its edge")
+def _has_other_format(reply: Message) -> bool:
+    """Return whether a reply shows that its node does not have this end's format."""
+    if reply.has_error():
+        reason = reply.error.reason or ""
+        return is_missing_model_reply(reply) and payloads.LACKS_ARRAYS_REASON not in reason
+    return ONEBIT_RECORD_KEY in reply.content and not payloads.is_compressed(reply.content)
 
 
 def _describe_recipients(

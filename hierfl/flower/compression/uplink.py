@@ -27,7 +27,6 @@ from hierfl.flower.compression.entropy import (
     pack_integers,
     read_integers,
 )
-from hierfl.flower.compression.sensitivity import STEP_PER_ERROR
 from hierfl.flower.compression.steps import (
     MAX_LEVEL,
     MIN_STEP,
@@ -64,13 +63,10 @@ class UpdateKind(NamedTuple):
     Attributes:
         base: the position of the request's array from which the levels are the difference, or
             `NO_BASE`.
-        adds_to_exact: whether the receiver adds the difference to its own exact array, and not to
-            the rounded array that it has sent. Only nodes of release 0.6.0 ask for the latter.
         is_non_negative: whether the array has no value below zero.
     """
 
     base: int
-    adds_to_exact: bool
     is_non_negative: bool
 
 
@@ -83,8 +79,7 @@ class RoundedUpdate:
         levels: the difference in steps, in the array's shape.
         steps: the step to which each value is rounded.
         zeroed: bool, in the array's shape: the values that have become zero; None: none has.
-        least: the array's least value. Release 0.6.0 neither sends nor reads `least`, `greatest`
-            and `error`.
+        least: the array's least value.
         greatest: the array's greatest value.
         error: the root mean square of the rounding error.
     """
@@ -105,8 +100,9 @@ class RoundedUpdate:
         return folded.reshape(self.levels.shape)
 
     def to_bytes(self) -> bytes:
-        """Return the payload: the kind, whether `zeroed` follows, and the other attributes."""
-        head = struct.pack("<i???", *self.kind, self.zeroed is not None)
+        """Return the payload: the base, three flags, and the other attributes."""
+        base, is_non_negative = self.kind
+        head = struct.pack("<i???", base, base != NO_BASE, is_non_negative, self.zeroed is not None)
         zeroed = b"" if self.zeroed is None else pack_block(np.packbits(self.zeroed).tobytes())
         tail = struct.pack("<ddd", self.least, self.greatest, self.error)
         return head + zeroed + self.steps.to_bytes() + pack_integers(self.levels) + tail
@@ -114,7 +110,7 @@ class RoundedUpdate:
     @staticmethod
     def read_kind(reader: PayloadReader) -> UpdateKind:
         """Read only the beginning of a payload; raise PayloadError if it is too short."""
-        return UpdateKind(*reader.read_fields("<i??"))
+        return UpdateKind(*reader.read_fields("<ix?"))
 
     @classmethod
     def read(cls, reader: PayloadReader, shape: tuple[int, ...]) -> RoundedUpdate:
@@ -127,9 +123,6 @@ class RoundedUpdate:
             zeroed = np.unpackbits(bits, count=size).view(bool).reshape(shape)
         steps = Steps.read(reader, shape)
         levels = read_integers(reader, size).reshape(shape)
-        if reader.has_ended:
-            least = 0.0 if kind.is_non_negative else -math.inf
-            return cls(kind, levels, steps, zeroed, least, math.inf, steps.step / STEP_PER_ERROR)
         least, greatest, error = reader.read_fields("<ddd")
         if not (least <= greatest and 0 <= error < math.inf):
             raise PayloadError("an array has an impossible range")
@@ -221,7 +214,7 @@ def round_difference(
     if steps is None or (found := _find_levels(wanted, steps)) is None:
         return None
     least = float(values.min())
-    kind = UpdateKind(NO_BASE if base is None else position, base is not None, least >= 0)
+    kind = UpdateKind(NO_BASE if base is None else position, least >= 0)
     zeroed = None if difference.is_kept is None else ~difference.is_kept & (base != 0)
     if zeroed is not None and not zeroed.any():
         zeroed = None

@@ -118,9 +118,7 @@ class ScriptEdge(ClientApp):
             **options,
         )
         self._reporter = DeviceReporter(self._list_nodes, self._client.progress)
-        self._relay = SessionRelay(
-            grid.dispatcher, grid.link.requests.inbox, self._client.progress, self._push_replies
-        )
+        self._relay = SessionRelay(grid.dispatcher, grid.link.requests.inbox, self._push_replies)
         grid.dispatcher.max_timeout = settings.round_timeout or math.inf
 
     def serve(self) -> None:

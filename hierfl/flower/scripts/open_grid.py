@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple
 from flwr.app import DEFAULT_TTL, Message
 
 from hierfl.errors import PayloadError
-from hierfl.flower.classic.dispatcher import READY_NOTICE, MessageDispatcher
+from hierfl.flower.classic.dispatcher import MessageDispatcher
 from hierfl.flower.classic.gateway import ClassicGateway
 from hierfl.flower.edges.relay_grid import EDGE_GRACE_S, RelayGrid
 from hierfl.flower.link_grid import LinkGrid
@@ -224,10 +224,6 @@ class OpenGrid(RelayGrid):
             node_ids = self.reports.get_devices(child)
             self.dispatcher.observer.note_clients_below(self.link.roster[child], node_ids)
             return
-        if progress == READY_NOTICE:
-            node_id = self.link.roster[child].node_id
-            self.link.requests.inbox.call(self.dispatcher.note_ready_edge, node_id)
-            return
         caller = self._callers[child]
         with suppress(PayloadError):
             message = decode_progress_json(progress)
@@ -244,7 +240,7 @@ class OpenGrid(RelayGrid):
             record = self.link.roster[child]
             self.dispatcher.observer.note_child(record)
             # Replies may have been lost with an edge's previous stream.
-            self.link.requests.inbox.call(self.dispatcher.note_ready_edge, record.node_id)
+            self.link.requests.inbox.call(self.dispatcher.note_returned_edge, record.node_id)
         else:
             self.link.requests.inbox.call(self._give_up_child, child)
 

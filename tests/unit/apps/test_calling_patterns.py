@@ -246,18 +246,6 @@ def test_saved_replies_are_replayed_under_another_wire_format(exchange, tmp_path
     assert len([*tmp_path.glob("unused-1/*")]) == 2
 
 
-def test_pushes_leave_the_journal_of_an_earlier_release_as_it_is(tmp_path):
-    for has_push in (False, True):
-        nodes = Nodes()
-        with closing(ReplyJournal(tmp_path)) as journal:  # noqa: SIM117
-            with nodes.connect(app_grid(journal=journal)) as grid:
-                if has_push:
-                    poll(grid, train_messages(5.0, [1]))
-                send(grid, train_messages())
-        (tmp_path / "pushes").unlink(missing_ok=True)
-    assert nodes.calls == 1
-
-
 @both_ways
 def test_a_round_in_which_every_node_fails_is_an_error(exchange):
     nodes = Nodes()
@@ -276,7 +264,7 @@ def test_a_quorum_ends_an_exchange_at_the_deadline(exchange):
             reply for reply in exchange(grid, train_messages()) if not is_missing_reply(reply)
         ]
         assert weights_by_node(replies).keys() == {1, 3}
-        assert grid.roster["b"].missed == 1
+        assert grid.roster["b"].member.missed == 1
         assert grid.float32_ledger.traffic().up.frames == 2
 
 

@@ -274,7 +274,7 @@ def test_a_server_app_that_diverges_gets_no_state_from_later_rounds(federation, 
     assert (federation.seen, federation.lost) == ([9], lost)
 
 
-def test_a_run_of_an_earlier_release_has_lost_a_state_only_if_the_app_has_one(federation):
+def test_a_run_whose_notes_are_empty_has_lost_a_state_only_if_the_app_has_one(federation):
     federation.notes = [b""]
     federation.restart_cloud()
     federation.run(look)
@@ -282,7 +282,7 @@ def test_a_run_of_an_earlier_release_has_lost_a_state_only_if_the_app_has_one(fe
     federation.run(add(1))
     federation.restart_cloud()
     federation.run(add(2))
-    assert federation.lost == 1 and "0.9.0" in federation.lines[0]
+    assert federation.lost == 1 and "if it had one" in federation.lines[0]
 
 
 def test_a_device_trains_on_while_its_disk_is_read_only(federation, monkeypatch):

@@ -15,7 +15,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
-from flwr.serverapp.strategy import FedAvg
 
 from hierfl.apps import journal_files
 from hierfl.apps.journal import RESERVED_BYTES, ReplyJournal, serialize_replies
@@ -23,7 +22,6 @@ from hierfl.apps.resume_notice import ResumeNotice
 from hierfl.apps.shared_grid import FlowerAppGrid
 from hierfl.apps.state_tracking import StateLedger
 from hierfl.errors import IncompatibleReleaseError, RunFailed
-from hierfl.flower.edges import node_metrics
 from hierfl.link.flower_compat import ensure_task_identity, make_error_reply
 from hierfl.process import retry
 
@@ -99,14 +97,10 @@ def test_random_draws_of_the_app_are_the_same_in_each_process(tmp_path: Path) ->
 
 
 def test_nodes_cannot_compute_the_draws_from_the_runs_identifier(tmp_path: Path) -> None:
-    """A run that an earlier release has begun goes on with the draws that it had."""
     journal = ReplyJournal(tmp_path)
     journal.seed_global_rngs()
     known = np.random.RandomState(int(journal.run, 16) % 2**32).random()
     assert np.random.random() != known
-    (tmp_path / "seed").unlink()
-    ReplyJournal(tmp_path).seed_global_rngs()
-    assert np.random.random() == known
 
 
 @pytest.mark.parametrize(
@@ -208,9 +202,12 @@ def test_replies_are_synced_once_a_node_has_a_state(tmp_path: Path, monkeypatch)
 
 def test_a_later_format_is_not_taken_for_damage(tmp_path: Path) -> None:
     with closing(ReplyJournal(tmp_path)) as journal:
-        (tmp_path / "000001.replies").write_bytes(b"hierfl replies 3\n")
-        with pytest.raises(IncompatibleReleaseError, match="later release"):
-            recall(journal, 1)
+        keep(journal, 1)
+    (tmp_path / "000002.replies").write_bytes(b"hierfl replies 4 9.0.0\n")
+    before = sorted(tmp_path.iterdir())
+    with pytest.raises(IncompatibleReleaseError, match="later release, and has format 4"):
+        ReplyJournal(tmp_path)
+    assert sorted(tmp_path.iterdir()) == before
 
 
 def test_a_broken_disk_is_reported_with_the_next_replies(tmp_path: Path) -> None:
@@ -223,48 +220,6 @@ def test_a_broken_disk_is_reported_with_the_next_replies(tmp_path: Path) -> None
         suppress(Exception),  # as a ServerApp may
     ):
         keep(journal, 2)
-
-
-def test_a_journal_from_before_the_record_for_edges_is_recalled(tmp_path: Path) -> None:
-    with closing(ReplyJournal(tmp_path)) as first:
-        keep(first, 1)
-        keep(first, 2)
-    with closing(ReplyJournal(tmp_path)) as second:
-        for number, is_saved in ((1, True), (5, False)):
-            messages = asked(number)
-            node_metrics.request_node_metrics(FedAvg(), messages)
-            assert (
-                second.recall_replies(second.start_hashing(messages), messages) is not None
-            ) == is_saved
-
-
-def test_exchanges_that_an_earlier_release_saved_by_node_answer_one_batch(tmp_path: Path) -> None:
-    with closing(ReplyJournal(tmp_path)) as first:
-        for message in asked(1, order=-1):
-            replies = serialize_replies([Message(RecordDict(), reply_to=message)])
-            first.save_replies(first.start_hashing([message]), replies, (1, 2))
-        keep(first, 2)
-    (tmp_path / "decoded").unlink()
-    with closing(ReplyJournal(tmp_path, "0.4.0")) as second:
-        recalled = second.recall_replies(second.start_hashing(asked(1)), asked(1))
-        assert [reply.metadata.src_node_id for reply in recalled] == [2, 1]
-        assert recall(second, 2)
-
-
-def test_a_refusal_of_compressed_replies_outlasts_an_app_that_catches_it(tmp_path: Path) -> None:
-    with closing(ReplyJournal(tmp_path)) as first:
-        keep(first, 1)
-    (tmp_path / "decoded").unlink()
-    messages = asked(1)
-    messages[0].content["hierfl.onebit"] = ConfigRecord()
-    with closing(ReplyJournal(tmp_path, "0.4.0")) as second:
-        with (
-            pytest.raises(IncompatibleReleaseError, match=r"hierfl 0\.4\.0 began"),
-            second.enforce_refusal(),
-            suppress(Exception),
-        ):
-            second.recall_replies(second.start_hashing(messages), messages)
-        assert second.remaining_exchanges == 1
 
 
 @pytest.mark.parametrize(

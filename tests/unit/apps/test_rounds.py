@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from io import BytesIO
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -17,7 +16,6 @@ from hierfl.apps.attendance import ExchangeAttendance
 from hierfl.apps.plain_traffic import PlainTraffic
 from hierfl.apps.rounds import AppRoundTracker
 from hierfl.apps.strategy_calls import StrategyInterceptor
-from hierfl.apps.votes import VoteReporter
 from hierfl.cloud.views.base import (
     EdgeProgress,
     Event,
@@ -34,14 +32,12 @@ from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import ensure_task_identity
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.traffic import FaultCounts, TrafficLedger, TwoWayTraffic
-from hierfl.link.vote_counts import VoteCounts, VoteLedger
 from hierfl.telemetry.progress import (
     AppTotals,
     DeviceStates,
     LinkTraffic,
     StepDone,
     VotesCounted,
-    encode_progress_json,
 )
 from hierfl.telemetry.tier_traffic import TierTraffic
 
@@ -91,7 +87,8 @@ def test_a_round_has_the_weighted_metrics_of_its_nodes(tmp_path: Path) -> None:
     exchange(rounds, "train", 2, train_loss=0.0)
     rounds.close()
     first, second = lines(tmp_path)
-    assert first["train_loss"] == 1.75 and first["accuracy"] == 1.25 and first["app_bytes"] == 5.75
+    assert first["train_loss"] == 1.75 and first["accuracy"] == 1.25
+    assert first["metrics"]["bytes"] == 5.75
     assert first["round"] == 1 and first["steps"] == 2 and first["quorum"] == {"a": 1, "b": 1}
     assert first["bytes"]["edge_up"] == 10
     assert second["round"] == 2 and "accuracy" not in second
@@ -160,7 +157,8 @@ def test_below_a_region_the_bytes_of_all_tiers_are_added(tmp_path: Path) -> None
         traffic = {
             tier: TwoWayTraffic.from_list([1, size, size, 0, 0, 0]) for tier, size in tiers.items()
         }
-        rounds.handle(EdgeProgress(node, LinkTraffic(tuple(TierTraffic(**traffic).to_list()))))
+        counts = tuple(TierTraffic(**traffic).to_list())
+        rounds.handle(EdgeProgress(node, LinkTraffic(counts, counts, (*FaultCounts().to_list(),))))
 
     report("a", edges=100)
     for edge, size, voters in (("b", 1_000, 3), ("c", 10_000, 1), ("d", 100_000, 1)):
@@ -279,7 +277,7 @@ def test_metrics_keep_their_values_whatever_their_names(tmp_path: Path) -> None:
     exchange(rounds, "evaluate", 1, accuracy=3.0)
     rounds.close()
     (line,) = lines(tmp_path)
-    found = [line[name] for name in ("train_accuracy", "app_parameters", "accuracy")]
+    found = [line["metrics"][name] for name in ("train_accuracy", "parameters", "accuracy")]
     assert found == [1.75, 2.75, 3.75]
 
 
@@ -350,22 +348,3 @@ def test_totals_count_once_through_repetitions_and_restarts(tmp_path: Path) -> N
     names = "a", "the cloud", "the cloud", "a"
     assert seen.events == [Problem(f"{name} has restarted") for name in names]
     assert rounds.count_totals()["faults"]["restarts"] == 3, "the link counts the first one"
-
-
-def test_an_older_edge_counts_its_votes_but_leaves_the_plain_bytes_unknown(tmp_path: Path) -> None:
-    rounds = start_cloud(tmp_path, Seen())
-    rounds.handle(EdgeProgress("a", LinkTraffic(())))
-    rounds.handle(EdgeProgress("a", VotesCounted((1, 4, 0, 0, 0))))
-    rounds.observe_attendance(Message(RecordDict(), 1, "train"), ExchangeAttendance(), "ab")
-    for cloud in (rounds, start_cloud(tmp_path, Seen())):
-        assert cloud.count_totals()["votes"]["steps"] == 4
-        assert "plain_bytes" not in cloud.count_totals()
-
-
-def test_a_report_of_votes_has_the_keys_by_which_earlier_releases_know_it():
-    sent = []
-    ledger = VoteLedger()
-    ledger.add_counts(VoteCounts(1, 2, 3, 4, 5, lone_rounds=1))
-    grid = SimpleNamespace(votes=SimpleNamespace(ledger=ledger))
-    VoteReporter(grid, lambda counts, report: sent.append(encode_progress_json(report))).report()
-    assert [*map(json.loads, sent)] == [{"votes": [1, 2, 3, 4, 5], "warnings": []}]

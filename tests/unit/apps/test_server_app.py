@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import pickle
-from contextlib import closing
 from copy import deepcopy
 from pathlib import Path
 from threading import Thread
@@ -17,7 +16,6 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 
 from hierfl.apps.app import load_app_component
-from hierfl.apps.journal import ReplyJournal
 from hierfl.apps.rounds import AppRoundTracker
 from hierfl.apps.server import _adopt_compressors, _run_server_app
 from hierfl.apps.shared_grid import FlowerAppGrid
@@ -147,10 +145,7 @@ def test_the_rounds_of_a_loop_of_its_own_are_recorded(tmp_path: Path) -> None:
 
 def test_an_app_can_copy_its_compressed_strategy(tmp_path):
     warnings = ResultWarnings(tmp_path, print)
-    with (
-        closing(ReplyJournal(tmp_path / "journal")) as journal,
-        _adopt_compressors(SimpleNamespace(app=None), journal, [], warnings),
-    ):
+    with _adopt_compressors(SimpleNamespace(app=None), [], warnings):
         strategy = OneBit(FedAvg(), exact_arrays=["absent"])
         for candidate in (deepcopy(strategy), pickle.loads(pickle.dumps(strategy)), strategy):
             candidate._compression.warn_of_unknown_exemptions()

@@ -227,7 +227,7 @@ class ReferenceModel:
 
         Args:
             node_version: the node's version; None: it has none.
-            whole: whether to send y itself, which a node of any release can read.
+            whole: whether to send y itself.
         """
         _, changes, snapshot, is_whole = (
             self._whole_model if whole else self._choose_catch_up(node_version)
@@ -285,14 +285,7 @@ class ModelCompressor:
     Args:
         codec: the codec of the nodes' updates.
         downlink: the codec of the model's changes.
-
-    Attributes:
-        reference_class: the class of the server's copy of the nodes' model.
-        sends_fractions: False rounds the arrays that are integers in the first model.
     """
-
-    reference_class: type[ReferenceModel] = ReferenceModel
-    sends_fractions = True
 
     def __init__(self, codec: CodecSpec, downlink: CodecSpec) -> None:
         self._codec = codec
@@ -323,10 +316,9 @@ class ModelCompressor:
         check_clipping(with_model)
         arrays = _get_common_model(with_model)
         if self._reference is None:
-            self._reference = self.reference_class(arrays, self._codec, self._downlink)
+            self._reference = ReferenceModel(arrays, self._codec, self._downlink)
         self._reference.publish_model(arrays)
-        if self.sends_fractions:
-            self._reference.fractions = list_fractions(arrays, self._reference.uncompressed_arrays)
+        self._reference.fractions = list_fractions(arrays, self._reference.uncompressed_arrays)
         nodes = [message.metadata.dst_node_id for message in with_model]
         self._reference.prepare_downlinks([*map(self._version_by_node.get, nodes)])
         # A copy: a reply must be decoded against the model that its request had.
@@ -431,6 +423,6 @@ def _get_common_model(messages: Sequence[Message]) -> ArrayRecord:
         raise ConfigError(
             "OneBit",
             "the strategy sends different models to the nodes in one round",
-            "Leave out `codec` and `downlink`, and upgrade hierfl on all nodes.",
+            "Leave out `codec` and `downlink`.",
         )
     return first

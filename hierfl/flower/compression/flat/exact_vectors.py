@@ -5,7 +5,7 @@ names, so the rule looks at the first model: a vector without negative values th
 may be a variance, and each vector of its length may be its mean. The largest array never counts as
 such a vector.
 
-These vectors stay in the compressed payload, too, so that nodes of earlier releases can read it.
+These vectors stay in the compressed payload, too, which always has the whole layout.
 """
 
 from __future__ import annotations

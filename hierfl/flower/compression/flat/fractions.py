@@ -1,7 +1,7 @@
 """Fractions in arrays that are integers in the first model, such as an intercept that begins at 0.
 
 The schema keeps the first dtype, so these arrays are rounded. They are also sent as they are, in
-two keys of the ConfigRecord, which releases up to 0.5.0 ignore.
+two keys of the ConfigRecord.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ def run_flat_mod(message: Message, context: Context, call_next: ClientAppHandler
     arrays.update(node.tensors.build_record(given, node.uncompressed_arrays))
     restore_fractions(arrays, record)
     is_train_request = is_train_message(message)
-    sent = unchanged_arrays.copy_request_arrays(message) if downlink.finest else {}
+    sent = unchanged_arrays.copy_request_arrays(message)
     reply = call_next(message, context)
     if is_train_request and reply.has_content():
         _compress_reply(reply.content, key, given, node, downlink, context)
@@ -145,9 +145,7 @@ def _apply_downlink(
     if downlink.whole:
         tensors = ArrayRecordSchema.from_record(arrays)
         reference = tensors.flatten(arrays).astype(np.float32)
-        node = _OneBitNodeState(
-            tensors, tensors.extract_uncompressed(arrays), reference, downlink.last
-        )
+        node = _OneBitNodeState(tensors, tensors.extract_uncompressed(arrays), reference, b"")
     else:
         if downlink.snapshot:
             tensors = ArrayRecordSchema.from_json(downlink.schema)
@@ -232,12 +230,11 @@ def _choose_uplink_codec(
     if not is_coarse_codec(make_codec_from_spec(uplink, node.tensors), node.tensors):
         return uplink
     spec = EARLY_ROUNDS_CODEC if downlink.early else uplink
-    if downlink.finest:
-        codec = make_codec_from_spec(spec, node.tensors)
-        rng = make_keyed_generator(0, "trial", 0, 0, "flower uplink")
-        error = update - codec.decode(encode(codec, update, rng))
-        if is_codec_error_too_large(error, update, node.reference, node.tensors.layout):
-            return HIGH_PRECISION_CODEC
+    codec = make_codec_from_spec(spec, node.tensors)
+    rng = make_keyed_generator(0, "trial", 0, 0, "flower uplink")
+    error = update - codec.decode(encode(codec, update, rng))
+    if is_codec_error_too_large(error, update, node.reference, node.tensors.layout):
+        return HIGH_PRECISION_CODEC
     return spec
 
 

@@ -91,28 +91,26 @@ def compute_model_checksum(reference: Vector) -> int:
 class DownlinkRecord:
     """The record from the server that updates a node's copy of the model (the reference).
 
-    The attributes are the keys of the ConfigRecord. Release 0.1.0 lacks the keys with defaults.
+    The attributes are the keys of the ConfigRecord. A journal may have the digest of the record;
+    see `hierfl.migrate.journal`.
 
     Attributes:
         session: identifies the run of the server.
         version: the version of the reference after the update.
         changes: payloads of the downlink codec, one per version; empty if `whole`.
         whole: whether the message has the reference itself.
-        last: from servers up to 0.4.0, if `whole`, the last change; see `PredictiveCodec`.
+        last: always empty.
         checksum: the checksum of the reference at `version`.
         codecs: the codec of replies and the codec of changes, a list in JSON.
         early: whether the reply should be encoded by `EARLY_ROUNDS_CODEC`.
         numbers: the number of coordinates that the changes encode; 0 if there are no changes.
-        finest: whether the server can decode replies in `HIGH_PRECISION_CODEC`, and restores
-            unchanged arrays.
+        finest: always True; the mod refuses a request without this key.
         exact_names: the vectors that are also sent as float32; see `exact_vectors.py`.
-        exact: the values of the vectors in `exact_names`. Releases up to 0.4.0 ignore both keys.
+        exact: the values of the vectors in `exact_names`.
         snapshot: the model to which `changes` apply, see `SnapshotCodec`; b"": the node's own.
-        schema: with a snapshot, `ArrayRecordSchema.to_json`. Nodes up to 0.4.0 ignore both keys,
-            and ask for the whole model.
+        schema: with a snapshot, `ArrayRecordSchema.to_json`.
         takes_changes: whether a reply with `IS_CHANGE_KEY` encodes its arrays themselves, and not
-            their difference from the model. Set after the first such reply, so never by servers up
-            to 0.4.0.
+            their difference from the model. Set after the first such reply.
     """
 
     session: str
@@ -132,7 +130,7 @@ class DownlinkRecord:
     takes_changes: bool = False
 
     def to_config_record(self) -> ConfigRecord:
-        """Return the record; unused keys that 0.4.0 lacks are left out, so its runs can resume."""
+        """Return the record, without the optional keys that are unused."""
         unused = [] if self.exact_names else ["exact_names", EXACT_VECTORS_KEY]
         unused += [] if self.snapshot else ["snapshot", "schema"]
         unused += [] if self.takes_changes else ["takes_changes"]
@@ -175,13 +173,11 @@ def make_uplink_record(key: str, payload: bytes, spec: CodecSpec, numbers: int) 
 
 
 def count_float32_bytes(record: ConfigRecord) -> int:
-    """Return the size that the changes or the update of a record would have as float32, in bytes.
-
-    Records of release 0.1.0 lack the number of coordinates, and count with their actual size.
-    """
-    sent: Any = [record.get("update", b""), *record.get("changes", [])]  # type: ignore[misc]
+    """Return the bytes that the changes or the update of a record would have as float32."""
     numbers = record.get("numbers")
-    return 4 * numbers if isinstance(numbers, int) else sum(map(len, sent))
+    if isinstance(numbers, int):
+        return 4 * numbers
+    return 0
 
 
 def pop_encoded_update(

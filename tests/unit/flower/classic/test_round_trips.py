@@ -5,7 +5,7 @@ from flwr import common as fl
 from flwr.app import RecordDict
 from flwr.server.superlink.fleet.grpc_bidi.grpc_bridge import GrpcBridgeClosed
 
-from hierfl.flower.classic import dispatcher, session_relay
+from hierfl.flower.classic import session_relay
 from tests.link.counting_wire import CountingWire
 from tests.support.waiting.events import wait_until
 from tests.unit.flower.classic.edge_tree import FIT, LIMIT_S, RESULT, Tree
@@ -75,12 +75,6 @@ def test_a_pushed_reply_brings_the_usage_for_nodes_csv(tree):
     entries = {entry.name.partition("-")[0]: entry for entry in ledger.take_entries()}
     assert entries["client"].bytes_up > 0
     assert entries["edge"].HasField("usage") and entries["edge"].bytes_up > 0
-
-
-def test_replies_are_fetched_if_an_end_does_not_know_of_pushes(tree, monkeypatch):
-    monkeypatch.setattr(dispatcher, "SERIAL_OPTION", "unknown to the other end")
-    client = tree.join()
-    assert client.exchange() == client.exchange() == (FIT, RESULT)
 
 
 def test_a_malformed_push_is_one_failure(tree, monkeypatch):

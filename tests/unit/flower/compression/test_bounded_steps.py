@@ -14,7 +14,6 @@ from benchmarks.flower_compression import onebit
 from hierfl.errors import ConfigError
 from hierfl.flower import Compressed, start_server
 from hierfl.flower.compression.bounded_end import BoundedServerEnd
-from hierfl.flower.compression.flat.mod import run_flat_mod
 from tests.support.suite.effort import cases
 from tests.unit.flower.compression.federation import Federation, draw, rms
 from tests.unit.flower.compression.training import LAYOUTS, REGRESSIONS, compare
@@ -127,19 +126,6 @@ def test_a_linear_regression_ends_near_the_plain_one(name, layout):
     limit = 0.3 / 16 if layout == "sampled" else 0.005
     with threadpool_limits(1):
         assert compare(REGRESSIONS[name], layout, end_class=BoundedServerEnd)[0] < limit
-
-
-def test_a_node_that_knows_only_the_flat_format_gets_and_sends_exact_arrays():
-    federation = Federation(
-        lambda index, arrays: [arrays[0] / 2],
-        1,
-        lambda index: [run_flat_mod],
-        end_class=BoundedServerEnd,
-    )
-    model = [draw(0)]
-    for _ in range(3):
-        (model,) = federation.exchange(model)
-    assert np.array_equal(model[0], draw(0) / 8)
 
 
 def test_both_options_together_are_refused():

@@ -1,4 +1,4 @@
-"""`OneBit` with strategies, other mods, edges, and nodes of earlier releases."""
+"""`OneBit` with strategies, other mods, edges, and peers with another format."""
 
 import pickle
 
@@ -15,9 +15,7 @@ from flwr.serverapp.strategy import (
 
 from hierfl.errors import ConfigError
 from hierfl.flower import OneBit, onebit
-from hierfl.flower.compression.flat.compressor import ModelCompressor
 from hierfl.flower.compression.flat.mod import run_flat_mod
-from hierfl.flower.compression.formats import use_compressor_class
 from hierfl.flower.edges import bundle
 from hierfl.flower.edges.averaging import ReplyAverager
 from hierfl.flower.link.app_messages import SECURE_AGGREGATION_KEY
@@ -40,7 +38,7 @@ def make_fedavg():
     return FedAvg(fraction_evaluate=0.0)
 
 
-def run_as_release_0_5(message, context, call_next):
+def run_only_flat_mod(message, context, call_next):
     """The flat format's mod, whose state the test's app must not see."""
     return run_flat_mod(
         message, context, lambda got, _: call_next(got, type(context)(1, 0, {}, RecordDict(), {}))
@@ -56,23 +54,33 @@ def test_fedavg_ends_near_its_result_without_compression():
     assert federation.count_bytes("down") + federation.count_bytes("up") < 48 * model.nbytes / 4
 
 
+def run_mod_of_fewer_forms(message, context, call_next):
+    reply = onebit()(message, context, call_next)
+    del reply.content["hierfl.onebit"]["inflates"]
+    return reply
+
+
 @pytest.mark.usefixtures("calling_pattern")
-def test_a_node_of_an_earlier_release_takes_part_in_each_round_beside_a_new_one():
-    calls = []
-
-    def fit(index, received):
-        calls.append(index)
-        return approach_own_goal(index, received)
-
-    federation = Federation(fit, mods=lambda index: [run_as_release_0_5 if index else onebit()])
-    (model,) = train(federation, OneBit(make_fedavg()))
-    assert sorted(calls) == [0] * 12 + [1] * 12 and rms(model - BEST) < 0.2
+@pytest.mark.parametrize("mod", [run_only_flat_mod, run_mod_of_fewer_forms])
+def test_a_node_with_another_format_is_named_for_an_upgrade(mod):
+    federation = Federation(approach_own_goal, mods=lambda index: [mod if index else onebit()])
+    with pytest.raises(ConfigError, match=r"another format .* Upgrade hierfl at node 2"):
+        train(federation, OneBit(make_fedavg()))
 
 
-def test_a_loop_of_ones_own_loses_no_reply_of_an_earlier_or_restarted_node():
-    federation = Federation(
-        approach_own_goal, mods=lambda index: [run_as_release_0_5 if index else onebit()]
-    )
+@pytest.mark.parametrize(
+    ("record", "place"),
+    [({"format": 2}, "the server"), ({"whole": True}, "the server"), ({"format": 3}, "this node")],
+)
+def test_a_node_refuses_a_server_with_another_format(record, place):
+    (context, _) = Federation(None).contexts
+    message = Message(RecordDict({"hierfl.onebit": ConfigRecord(record)}), 1, "train")
+    with pytest.raises(ConfigError, match=f"Upgrade hierfl at {place}"):
+        onebit()(message, context, None)
+
+
+def test_a_loop_of_ones_own_loses_no_reply_of_a_restarted_node():
+    federation = Federation(approach_own_goal)
     strategy = OneBit(make_fedavg())
     arrays = ArrayRecord([draw(9)])
     for number in (1, 2):
@@ -136,16 +144,6 @@ def test_an_array_that_begins_as_integers_gets_fractions(options):
     first = [draw(0), np.array([0])]
     _, intercept = train(federation, OneBit(make_fedavg(), **options), 3, first)
     assert intercept == pytest.approx(0.35)
-
-
-def test_a_stored_run_of_release_0_5_gets_that_releases_messages():
-    with use_compressor_class(ModelCompressor):
-        strategy = OneBit(make_fedavg())
-    grid = Federation(None).link
-    for value in (np.array([0]), np.array([0.5])):
-        arrays = ArrayRecord([draw(0), value])
-        message, _ = strategy.configure_train(1, arrays, ConfigRecord(), grid)
-        assert {"format", "fractions"}.isdisjoint(message.content["hierfl.onebit"])
 
 
 def test_clipping_is_refused_at_the_nodes_and_works_at_the_server():

@@ -323,17 +323,6 @@ def test_a_failing_node_does_not_stop_the_others() -> None:
 
 @pytest.mark.medium
 def test_onebit_starts_as_well_as_float32() -> None:
-    """Also if a node, or the server, does not know the finer codec of the first rounds."""
-
-    def as_before(message: Message, context: Context, call_next: Any) -> Any:
-        """Be a node of 0.1.0, which reads and writes no new entries of the record."""
-        if ONEBIT_RECORD_KEY in message.content:
-            del message.content.config_records[ONEBIT_RECORD_KEY]["early"]
-        reply = call_next(message, context)
-        if reply.has_content() and ONEBIT_RECORD_KEY in reply.content:
-            assert not reply.content.config_records[ONEBIT_RECORD_KEY].pop("finer")
-        return reply
-
     def errors(nodes: Nodes, strategy: Strategy) -> list[float]:
         found: list[float] = []
         wanted = np.mean([target(node)["weight"] for node in range(NODES)], axis=0)
@@ -346,12 +335,8 @@ def test_onebit_starts_as_well_as_float32() -> None:
 
     plain = errors(Nodes([]), FedAvg())
     ours = errors(Nodes(), OneBit(FedAvg()))
-    mixed = errors(Nodes([as_before, onebit()]), OneBit(FedAvg()))
     assert all(
         our_loss < 1.05 * plain_loss for our_loss, plain_loss in zip(ours, plain, strict=True)
-    )
-    assert all(
-        mixed_loss < 1.25 * plain_loss for mixed_loss, plain_loss in zip(mixed, plain, strict=True)
     )
 
 

@@ -39,13 +39,11 @@ def make_returning_client(address, **options):
     return client
 
 
-@pytest.mark.parametrize("holds_calls", [True, pytest.param(False, marks=pytest.mark.medium)])
-def test_a_site_waits_until_its_parent_has_a_run(link, pool, caplog, holds_calls):
+def test_a_site_waits_until_its_parent_has_a_run(link, pool, caplog):
     caplog.set_level(logging.INFO, "hierfl")
-    if holds_calls:  # an edge of 0.7.0 or earlier does not
-        hold_waiting_edges(link)
+    hold_waiting_edges(link)
     waiting = pool.submit(wait_as_site, link.open())
-    wait_until(lambda: ("for the next run" if holds_calls else "no parent at") in caplog.text)
+    wait_until(lambda: "for the next run" in caplog.text)
     assert not waiting.done()
     link.admit_children()
     assert not waiting.result(LIMIT_S).is_unchanged
