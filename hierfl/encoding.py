@@ -13,8 +13,6 @@ from collections.abc import Sequence
 
 from charset_normalizer import CharsetMatches, from_bytes
 
-from hierfl.limits import MAX_LINE_CHARS
-
 UTF_8 = "utf-8-sig"
 """UTF-8, with or without a byte order mark."""
 
@@ -26,7 +24,8 @@ _LATIN_CODE_PAGES = ("cp1252", "cp1250", "cp1254")
 _START_BYTES = 4
 """The bytes of the longest byte order mark, and of one character in UTF-32."""
 
-_NON_ASCII_BYTES = bytes(range(0x80, 0x100))
+_OPEN_END_PATTERN = re.compile(rb"[\xc0-\xff][\x80-\xbf]{0,2}\Z")
+"""Matches last bytes that can be the beginning of a character in UTF-8."""
 
 
 def _list_readings(data: bytes, encodings: Sequence[str]) -> CharsetMatches:
@@ -107,10 +106,9 @@ class DetectingDecoder(codecs.IncrementalDecoder):
         if self._wide_decoder is not None:
             return self._wide_decoder.decode(data, final)
         # Half a character of UTF-8 would pass for a letter of cp1252, so it waits for its rest.
-        end = len(data.rstrip(_NON_ASCII_BYTES))
-        if not final and len(data) - end <= _START_BYTES * MAX_LINE_CHARS:
-            self._pending = data[end:]
-            data = data[:end]
+        if not final and (open_end := _OPEN_END_PATTERN.search(data[-_START_BYTES:])):
+            self._pending = open_end[0]
+            data = data.removesuffix(self._pending)
         encoding = detect_code_page(data)
         self.has_windows_text |= encoding != UTF_8
         return data.decode(encoding, "surrogateescape")

@@ -32,7 +32,8 @@ def test_bytes_may_arrive_in_any_pieces(encoding, size):
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
 @pytest.mark.parametrize("text", ["😀,b\n", "°\n", "±§,€‰\n1,2\n", "µ,²\n" + "\0" * 99, ""])
 def test_short_texts_and_signs_are_not_taken_for_another_encoding(text, encoding):
-    assert decode_in_pieces(text.encode(encoding), 1000) == text
+    for size in (1, 1000):
+        assert decode_in_pieces(text.encode(encoding), size) == text
 
 
 def test_a_damaged_byte_does_not_change_the_letters_of_utf_8():
