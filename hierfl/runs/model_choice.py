@@ -21,6 +21,7 @@ from hierfl.quoting import escape_unprintable
 from hierfl.runs.adaptation_record import ADAPTATION_KEY, MODEL_PHRASES, parse_adaptation_record
 from hierfl.runs.adapted_folder import read_held_kind
 from hierfl.runs.coverage import COVERAGE_KEY
+from hierfl.runs.format_check import check_folder_format
 from hierfl.runs.metric_keys import get_column_name, get_summary_metrics
 from hierfl.runs.repeated import (
     find_last_model,
@@ -146,6 +147,7 @@ def choose_model(folder: Path, best: bool | None) -> ModelChoice:
     Raises:
         ConfigError: if the folder is none of these.
     """
+    check_folder_format(folder)
     later_runs: tuple[str, ...] = ()
     if not (folder / RunFiles.CONFIG).is_file():
         # A run folder has model.json too; one with a damaged config.yaml is no model folder.
@@ -157,6 +159,7 @@ def choose_model(folder: Path, best: bool | None) -> ModelChoice:
             raise make_no_run_error(folder)
         names = [run.name for run in list_runs(folder)]
         folder = weights.parent
+        check_folder_format(folder)
         later_runs = tuple(names[names.index(folder.name) + 1 :])
     if best is None:
         best = prefers_best_model(folder)

@@ -18,6 +18,7 @@ from hierfl.quoting import quote_shell_path
 from hierfl.runs import strict_json
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage, describe_coverage_gap
 from hierfl.runs.device_shares import DeviceShare, read_device_shares
+from hierfl.runs.format_check import check_folder_format
 from hierfl.runs.metric_keys import METRICS_KEY, get_column_name, get_line_columns, get_line_metrics
 from hierfl.runs.node_table import NodeTable, read_node_table
 from hierfl.runs.pandas_import import import_pandas
@@ -339,6 +340,7 @@ def load_run_result(folder: Path | str) -> RunResult:
         ConfigError: if it is not a run folder, or from an incompatible version of hierfl.
     """
     folder = Path(folder)
+    check_folder_format(folder)
     if not (folder / RunFiles.CONFIG).is_file():
         raise make_no_run_error(folder)
     try:

@@ -14,12 +14,12 @@ from typing import Annotated, Any
 from pydantic import BaseModel, Field
 
 from hierfl.config import CLOUD
-from hierfl.config.stored_config import check_format_supported
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.costs import format_node_costs, format_run_energy
 from hierfl.runs.failure import read_failure
+from hierfl.runs.format_check import check_folder_format
 from hierfl.runs.locks import find_lock_holder
 from hierfl.runs.metric_keys import drop_shared_metrics
 from hierfl.runs.repeated import list_runs, read_summary_or_empty
@@ -80,7 +80,7 @@ def read_status(run: Path) -> dict[str, Any]:
         ConfigError: there is no run in the folder, or its status cannot be read.
         IncompatibleReleaseError: a later release has written the run folder.
     """
-    check_format_supported(run / RunFiles.CONFIG)
+    check_folder_format(run)
     running = find_lock_holder(run / RunFiles.LOCK) is not None
     if (run / RunFiles.SUMMARY).exists():
         state = "finished"

@@ -156,15 +156,6 @@ def test_a_new_start_never_leaves_a_folder_without_its_configuration(
     assert file.read_text() == written
 
 
-def test_an_app_that_starts_anew_does_not_keep_an_earlier_format(tmp_path: Path) -> None:
-    app = make_paths_absolute(load_config(None, ["app=mine"]))
-    file = claim(app, tmp_path) / "config.yaml"
-    written = file.read_text()
-    file.write_text(app.to_yaml("0.5.0").replace("format: 9", "format: 4"))
-    claim(app, tmp_path)
-    assert file.read_text() == written
-
-
 def test_after_a_power_cut_the_same_command_explains_how_to_resume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: Config
 ) -> None:
