@@ -186,5 +186,4 @@ class DeviceConnections:
 
 
 def _join_run(device: TrainingDevice, welcome: pb.Welcome) -> None:
-    device.parent_revision = welcome.revision
     device.join_run(welcome.run)

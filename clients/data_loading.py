@@ -44,7 +44,7 @@ from hierfl.runs.descent import Descent
 from hierfl.runs.new_rows import Hashes, save_sample_count
 from hierfl.tls.identity import NodeIdentity
 
-log = logging.getLogger("hierfl.clients.main")  # users filter a device's log by this name
+log = logging.getLogger(__name__)
 
 
 class TrainerLoader:

@@ -40,7 +40,6 @@ from hierfl.clients.trainer import GradientTrainer
 from hierfl.config import Config
 from hierfl.errors import CheckpointError, PayloadError
 from hierfl.link import link_pb2 as pb
-from hierfl.link.frames import REVISION_ACCEPTS_WARNINGS
 from hierfl.planning.plan import RunPlan
 from hierfl.protocol.adaptation_sums import AdaptationSums
 from hierfl.protocol.evaluation_sums import EvaluationSums
@@ -361,9 +360,10 @@ class TrainingDevice(RoundFollower):
         lines = self.replica.check_state(self._has_final_base)
         # What has changed can depend on the samples.
         is_withheld = self.config.is_noisy
-        is_shown = not is_withheld and self.parent_revision >= REVISION_ACCEPTS_WARNINGS
         for line in lines[self._logged_warnings :]:
-            log.log(logging.INFO if is_shown else logging.WARNING, "%s: %s", self.start.node, line)
+            log.log(
+                logging.WARNING if is_withheld else logging.INFO, "%s: %s", self.start.node, line
+            )
         self._logged_warnings = len(lines)
         return [PRIVATE_MODEL_WARNING] if lines and is_withheld else lines
 

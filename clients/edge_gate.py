@@ -68,7 +68,6 @@ class EdgeGate:
         self._is_other_run = device.run_id not in ("", welcome.run)
         if not self._is_other_run:
             with self._compute_lock:
-                device.parent_revision = welcome.revision
                 device.join_run(welcome.run)
             self.on_placed(device.edge)
 

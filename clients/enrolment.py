@@ -16,7 +16,7 @@ from hierfl.datastats.facts import Facts
 from hierfl.errors import HierflError, PeerRefused, format_error
 from hierfl.learning.data.readers.files import TooManyDamagedFilesError
 from hierfl.learning.training.node_data import NodeData, require_facts
-from hierfl.link.connector import ParentConnector
+from hierfl.link.connector import ParentConnector, ParentVersionError
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.environment_query import query_environment
 from hierfl.link.options import ChildOptions, make_options_by_edge
@@ -24,7 +24,7 @@ from hierfl.process.service_advice import add_service_advice
 from hierfl.rounds.enrolment import enrol_with_facts
 from hierfl.tls.identity import NodeIdentity
 
-log = logging.getLogger("hierfl.clients.main")  # users filter a device's log by this name
+log = logging.getLogger(__name__)
 
 FAILURE_REPORT_TIMEOUT_S = 3.0
 """Seconds for which a failing device tries to report the failure to its edge."""
@@ -58,7 +58,8 @@ def enrol_or_skip_run(
             config.failover.after,
         ).run()
     except PeerRefused as error:
-        if config.repeat is None:
+        # After an upgrade, the edge resumes its run, and would wait for a device that sits out.
+        if config.repeat is None or isinstance(error, ParentVersionError):
             raise
         log_skipped_run(name, error)
         return None

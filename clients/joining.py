@@ -9,7 +9,6 @@ from pathlib import Path
 from hierfl.config import Config, read_config
 from hierfl.errors import ConfigError
 from hierfl.link import link_pb2 as pb
-from hierfl.link.frames import PROTOCOL_REVISION
 from hierfl.link.rendezvous import register_at_parent
 from hierfl.tls.identity import NodeIdentity
 from hierfl.tls.policy import retry_until_valid
@@ -46,7 +45,7 @@ def join_federation(
             lambda: NodeIdentity.from_folder(certs, own_name)
         ).make_parent_credentials(edge)
         overrides = [f"security.certs={json.dumps(str(certs))}", *overrides]
-    entry = pb.Entry(name=own_name, revision=PROTOCOL_REVISION)
+    entry = pb.Entry(name=own_name)
     proxy = next(
         (
             override.removeprefix("proxy=")

@@ -29,7 +29,7 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.responder import VoteHandler
 from hierfl.protocol.vectors import FLOAT32_LE
-from hierfl.rounds.enrolment import encode_full_facts, enrol_with_facts
+from hierfl.rounds.enrolment import encode_facts, enrol_with_facts
 from hierfl.secure import MIN_MASKED_BALLOTS, compute_min_ballots
 from hierfl.secure.keys import (
     bitmap_to_positions,
@@ -245,11 +245,5 @@ def enrol_masked(
         words = encode_statistics(own_facts, Facts.from_bytes(asked.facts))
         return mask_ballot([], words, 0, 0, added, subtracted)
 
-    reply = client.enrol(
-        open_facts.to_bytes(),
-        keys.signed_key,
-        mask_statistics,
-        remarks,
-        full_facts=encode_full_facts(open_facts),
-    )
+    reply = client.enrol(encode_facts(open_facts), keys.signed_key, mask_statistics, remarks)
     return Facts.from_bytes(reply)

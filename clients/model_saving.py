@@ -17,7 +17,7 @@ from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.process.parallel import run_parallel
 from hierfl.rounds.outcome import ModelKeeper, Outcome, decide_late_outcome
 
-log = logging.getLogger("hierfl.clients.main")  # users filter a device's log by this name
+log = logging.getLogger(__name__)
 
 
 class DeviceModelSaver:

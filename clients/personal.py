@@ -96,8 +96,8 @@ class PersonalOptimizer:
         weights = self._model.personal()
         gradient = self._model.personal_gradient()
         settings = algorithm.settings
-        # The cloud decays only the shared parameters. Under the former rule, no others decayed.
-        if settings.weight_decay and not settings.sums_decay:
+        # The cloud decays only the shared parameters.
+        if settings.weight_decay:
             weights *= np.float32(max(1 - float(at.lr) * settings.weight_decay, 0.0))
         if isinstance(algorithm, LocalSteps):
             algorithm.local_step(self._device_state, weights, gradient, local_step)

@@ -17,7 +17,7 @@ from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.descent import Descent
 from hierfl.runs.kept_models import KEPT, RETIRED, list_model_copies, trace_model_folder
 
-log = logging.getLogger("hierfl.clients.main")  # users filter a device's log by this name
+log = logging.getLogger(__name__)
 
 
 def load_previous_model(

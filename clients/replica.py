@@ -19,7 +19,6 @@ from hierfl.algorithms.base import (
     count_local_steps,
     overrides_method,
 )
-from hierfl.algorithms.local_optimizers import add_missing_adam_state
 from hierfl.algorithms.opening import get_round_opening
 from hierfl.algorithms.schedule import decode_learning_rate, encode_learning_rate
 from hierfl.checkpoint.state import Checkpoint, bytes_to_array, prefix_state_arrays
@@ -203,8 +202,7 @@ class BaseReplica(ABC):
                 not changed.
         """
         d = (self._model.layout.d,)
-        arrays = add_missing_adam_state(self._algorithm, checkpoint.arrays)
-        checkpoint = replace(checkpoint, arrays=arrays)
+        arrays = checkpoint.arrays
         base = checkpoint.get_array("base", np.float32, d)
         buffers = checkpoint.get_array("buffers", np.float32, (self._model.buffer_layout.d,))
         state = checkpoint.get_algorithm_state(_move_state_to_host(self.state))

@@ -15,7 +15,7 @@ from hierfl.rounds.coordinator import RoundCoordinator
 from hierfl.rounds.evaluation_history import EvaluationHistory
 from hierfl.telemetry.tier_traffic import TierTraffic
 
-log = logging.getLogger("hierfl.edge.cluster")  # users filter an edge's log by this name
+log = logging.getLogger(__name__)
 
 
 class AckMerger:

@@ -429,7 +429,7 @@ class EdgeCluster(InnerNodeFollower):
         """Repeat the last round with all devices; return False if its checkpoint is missing.
 
         This is needed if a device has lost its state of that round, and its decisions are not on
-        disk: after a power failure, or because an earlier release has run the round.
+        disk, as after a power failure.
         """
         round_ = self.start.round
         # Read before `_restart_round` replaces it with the value of the round before.

@@ -31,7 +31,6 @@ from hierfl.process.log_throttle import RepeatedLineFilter
 from hierfl.rounds.attendance import AttendancePolicy
 from hierfl.rounds.enrolment import (
     EnrolmentCollector,
-    describe_unmaskable_metrics,
     enrol_with_facts,
     publish_facts,
     sum_masked_statistics,
@@ -165,7 +164,6 @@ def _enrol_at_parent(
     )
     remarks, marks = collect_data_warnings(enrolment, child_facts)
     remarks = [
-        *describe_unmaskable_metrics(config, enrolment),
         *describe_outvoted_children(config, child_facts),
         *describe_mismatched_nodes(config, child_facts),
         *remarks,

@@ -6,7 +6,6 @@ An inner node is a client of its parent, in the form of a Flower ClientApp.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
@@ -19,11 +18,9 @@ from hierfl.edge.overlap import OverlappedCluster
 from hierfl.edge.region import RegionNode
 from hierfl.errors import TooFewMembers
 from hierfl.link.base_grid import BaseGrid
-from hierfl.link.frames import REVISION_ACCEPTS_ABSENT_NODES, REVISION_REPORTS_SHARES
 from hierfl.protocol.messages import (
     AbsenceReply,
     AdaptRequest,
-    Report,
     Round,
     from_record_dict,
     make_reply,
@@ -76,10 +73,6 @@ def make_inner_node_app(node: AnyInnerNode) -> ClientApp:
             reply = node.run_round(parse_round(message), content.opening)
         except TooFewMembers as error:
             return make_reply(message, AbsenceReply(error.message))
-        if isinstance(reply, Report) and node.parent_revision < REVISION_ACCEPTS_ABSENT_NODES:
-            reply = replace(reply, absent="")
-        if isinstance(reply, Report) and node.parent_revision < REVISION_REPORTS_SHARES:
-            reply = replace(reply, turnout="")
         return make_reply(message, reply)
 
     @app.train("adapt")

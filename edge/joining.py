@@ -63,6 +63,6 @@ def _make_shareable_config(config: Config) -> Config:
             "proxy": None if has_password else config.proxy,
             "meter": {},
             "radio_watts": {},
-            "watts": {},  # devices of earlier releases would refuse it
+            "watts": {},
         }
     )

@@ -34,7 +34,6 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import wait_for_address
 from hierfl.link.connector import ParentConnector
 from hierfl.link.enrolment import EnrolmentServer
-from hierfl.link.frames import REVISION_FETCHES_MODEL
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
 from hierfl.link.options import make_child_options, make_idle_options
@@ -209,7 +208,6 @@ class EdgeProcess(EdgeShell):
         self._classes = EnvironmentFingerprint.from_text(welcome.common).classes.encode()
         self._descent = read_descent(welcome.common)
         report_held_models(self._model_folder, self._descent, self._send_progress)
-        self._node.parent_revision = welcome.revision
         self._node.join_run(welcome.run)
         self._open_grid(welcome, welcome.max_frame, is_resumed=self._node.position[0] > 0)
 
@@ -223,9 +221,8 @@ class EdgeProcess(EdgeShell):
         if source is ModelSource.CHECKPOINT and trained.layout:
             write_plain_model(trained, self._config, facts, self._model_folder)
             return
-        parent_stays = self._node.parent_revision >= REVISION_FETCHES_MODEL
         asks_parent = outcome is Outcome.HELD and (
-            (source is ModelSource.PARENT and parent_stays) or not is_torch_installed()
+            source is ModelSource.PARENT or not is_torch_installed()
         )
         if asks_parent and self._keeper.wait_for_model([self._upstream]):
             saved = read_run_info(self._model_folder).get("model_sha256")

@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from hierfl.config import Config
 from hierfl.errors import PayloadError
 from hierfl.link.base_grid import BaseGrid
-from hierfl.link.frames import REVISION_MASKS_SUMMARIES
 from hierfl.membership.pacing import FinalBasePace
 from hierfl.protocol.adaptation_sums import AdaptationSums
 from hierfl.protocol.evaluation_sums import EvaluationSums
@@ -80,12 +79,7 @@ class MaskedSumCollector:
             PayloadError: if a part is missing or malformed.
         """
         grid = self.grid
-        able = [
-            node_id
-            for node_id in node_ids
-            if grid.roster.of(node_id).revision >= REVISION_MASKS_SUMMARIES
-        ]
-        replies = self._ask_devices(round_, request, [*filter(grid.is_attached, able)])
+        replies = self._ask_devices(round_, request, [*filter(grid.is_attached, node_ids)])
         offers = {node_id: part for node_id, part in sorted(replies.items()) if part.key}
         if len(offers) < compute_min_ballots(self.config, self.edge):
             return {}, []

@@ -121,7 +121,7 @@ class MaskedVotingRound(VotingRound):
         except PayloadError as error:
             raise RunFailed(
                 f"{self._start.node} received {error}",
-                "A device has another release of hierfl, or is dishonest.",
+                "A device is faulty or dishonest.",
             ) from error
         has_next_step = super().close()
         self._abstaining.clear()

@@ -29,7 +29,6 @@ from hierfl.config import Config
 from hierfl.edge.trained_model import TrainedWeights
 from hierfl.errors import PayloadError
 from hierfl.link.base_grid import BaseGrid
-from hierfl.link.frames import REVISION_LINKS_REGIONS
 from hierfl.link.traffic import FaultCounts
 from hierfl.numerics.layout import Layout
 from hierfl.planning.plan import count_exact_bases, make_plan, may_keep_earlier_model
@@ -204,11 +203,9 @@ class RegionNode(InnerNodeFollower):
     def _receive_correction(self, rounds: RoundRunner, start: Step, base: Base) -> None:
         """Take the parent's drift correction, if the algorithm has one between regions."""
         if (drift := rounds.plan.region_drift) is not None:
-            # The payload of an earlier release covers only the edges among the parent's children.
-            payload = base.edges if self.parent_revision >= REVISION_LINKS_REGIONS else b""
             count = self._rounds_per_parent_round
             lr = start.lr or self.start.lr  # the final base has none, but the run may be extended
-            drift.receive(rounds.state.algorithm, payload, base.is_whole, count, lr)
+            drift.receive(rounds.state.algorithm, base.edges, base.is_whole, count, lr)
 
     def _move_children_base(
         self, rounds: RoundRunner, start: Step, base: Base, model: np.ndarray, rounded: np.ndarray
@@ -310,8 +307,6 @@ class RegionNode(InnerNodeFollower):
             checkpoint.get_array(name, np.float32, (layout.d,)) for name in ("parent", "unreported")
         )
         defaults = asdict(RegionRoundTotals())
-        # Earlier releases did not write these values.
-        region_values = {"steps": 0, "absent": "", **region_values}
         sums = RegionRoundTotals(
             **{name: require_value(region_values, name, type(defaults[name])) for name in defaults}
         )
@@ -409,7 +404,7 @@ class RegionNode(InnerNodeFollower):
         )
         drift = rounds.plan.region_drift
         control = b""
-        if drift is not None and self.parent_revision >= REVISION_LINKS_REGIONS:
+        if drift is not None:
             control = drift.encode_for_parent(rounds.state.algorithm, sums.rounds)
         return Report(
             report=payload,

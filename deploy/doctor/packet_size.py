@@ -23,7 +23,7 @@ MTU_REMEDY = (
 def check_large_message(parent: str, connector: ParentConnector) -> DoctorFinding | None:
     """Return a failure if a parent answers a small message but no large one; else None.
 
-    The answer is as large as the message. A parent up to 0.5.0 sends a small one.
+    The answer is as large as the message.
     """
     # Twice, because a lossy link or a parent between two phases can fail one message by chance.
     for _ in range(2):

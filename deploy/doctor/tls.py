@@ -29,6 +29,7 @@ from hierfl.link.frames import PROBE_METHOD
 from hierfl.link.host_names import NameNotResolved
 from hierfl.link.options import choose_proxy
 from hierfl.link.tls_probe import fetch_server_certificate
+from hierfl.link.versions import describe_version_mismatch, parse_version_refusal
 from hierfl.tls.identity import (
     CLOCK_SKEW_MARGIN,
     NodeIdentity,
@@ -149,10 +150,15 @@ def _interpret_verdict(node: str, parent: str, verdict: AdmissionVerdict) -> Doc
             return make_ok(subject, f"{node} would be admitted")
         case pb.Goodbye.BUSY:
             return make_ok(subject, f"{verdict.reason}, so it is running")
+    if version := parse_version_refusal(verdict.reason):
+        mismatch = describe_version_mismatch(parent, version, node)
+        return make_failure(
+            subject, f"{node} would be refused: {mismatch}.", "Upgrade all nodes together."
+        )
     return make_failure(
         subject,
         f"{node} would be refused: {verdict.reason}.",
-        "Use the same topology file, hierfl version and user code on both machines.",
+        "Use the same topology file and user code on both machines.",
     )
 
 

@@ -74,7 +74,7 @@ def handle_join_query(message: Message, context: Context) -> bytes:
     """Run the edge or device that the SuperNode's node config describes until the run is over."""
     from hierfl.deploy.flower.invitation import FlowerNode, JoinInvitation
 
-    invitation = JoinInvitation.from_message(message)
+    invitation = JoinInvitation.from_message(message, context)
     node = FlowerNode.from_context(context, invitation.registered)
     # Only edges and regions have a SuperLink of their own.
     if "superlink" in node.config:

@@ -13,10 +13,10 @@ from flwr.app import ConfigRecord, Context, Message, RecordDict
 from hierfl.config import Config, read_config
 from hierfl.deploy.flower.home import get_flower_home
 from hierfl.deploy.flower.subtree import Subtree
-from hierfl.errors import ConfigError, PayloadError
+from hierfl.errors import ConfigError, PayloadError, PeerRefused
 from hierfl.link import link_pb2 as pb
-from hierfl.link.frames import PROTOCOL_REVISION
 from hierfl.link.rendezvous import register_at_parent
+from hierfl.link.versions import OWN_VERSION, NodeVersion, describe_version_mismatch
 from hierfl.tls.identity import NodeIdentity
 
 JOIN_MESSAGE_TYPE = "query.join"
@@ -54,22 +54,35 @@ class JoinInvitation:
 
     def to_message(self, node_id: int, message_type: str = JOIN_MESSAGE_TYPE) -> Message:
         """Return the invitation as a Flower message to a node."""
-        content = RecordDict({"invitation": ConfigRecord(vars(self))})
+        content = RecordDict(
+            {"invitation": ConfigRecord(vars(self)), "version": ConfigRecord(OWN_VERSION._asdict())}
+        )
         return Message(content, node_id, message_type, ttl=MESSAGE_TTL_S)
 
     @classmethod
-    def from_message(cls, message: Message) -> JoinInvitation:
-        """Read an invitation from a Flower message.
+    def from_message(cls, message: Message, context: Context) -> JoinInvitation:
+        """Read an invitation from a Flower message, at the SuperNode that `context` describes.
 
         Raises:
             PayloadError: if the message is not an invitation.
+            PeerRefused: if the parent uses another version of the protocol.
         """
         try:
             records = message.content.config_records
             values: dict[str, Any] = dict(records["invitation"])
+            # First, since the invitation of another version may have other keys.
+            version = read_version(records.get("version", {}))
+            name = context.node_config.get("name") or f"the SuperNode {context.node_id}"
+            if mismatch := describe_version_mismatch(values["parent"], version, str(name)):
+                raise PeerRefused(mismatch)
             return cls(**values)
-        except (KeyError, TypeError) as error:
+        except (KeyError, TypeError, ValueError) as error:
             raise PayloadError(f"a message that is not an invitation: {error}") from None
+
+
+def read_version(values: Mapping[str, Any]) -> NodeVersion:
+    """Return the version that a node has named in a Flower message."""
+    return NodeVersion(int(values.get("protocol", 0)), str(values.get("release", "")))
 
 
 @dataclass(frozen=True)
@@ -139,9 +152,7 @@ class FlowerNode:
             LinkError: if the parent cannot be reached, or refuses this node.
         """
         below = "" if subtree is None else json.dumps(subtree)
-        entry = pb.Entry(
-            name=self.name, token=invitation.token, subtree=below, revision=PROTOCOL_REVISION
-        )
+        entry = pb.Entry(name=self.name, token=invitation.token, subtree=below)
         identity = self.load_identity()
         credentials = identity.make_parent_credentials(invitation.parent) if identity else None
         return register_at_parent(invitation.address, entry, invitation.wait, credentials)

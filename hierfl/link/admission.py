@@ -15,7 +15,6 @@ import grpc
 import grpc.aio
 
 from hierfl.config.digest import (
-    LATE_BALLOTS_KEY,
     ConfigDigest,
     describe_digest_difference,
     describe_model_difference,
@@ -31,6 +30,7 @@ from hierfl.link.frames import MAX_HELLO_BYTES
 from hierfl.link.joining import FreeNamePool
 from hierfl.link.network_meter import UP, ConnectionMeter, NetworkMeter
 from hierfl.link.roster import ChildRecord, ChildRoster
+from hierfl.link.versions import NodeVersion, format_version_refusal
 from hierfl.membership.parent import ParentMembership
 from hierfl.process.log_throttle import LogThrottle
 from hierfl.tls.identity import (
@@ -93,9 +93,20 @@ class AdmissionRefused(Exception):
         raise AssertionError("abort raises")
 
 
+class VersionRefused(AdmissionRefused):
+    """The child uses another version of the protocol."""
+
+
+def check_version(greeting: pb.Hello | pb.Entry) -> None:
+    """Raise VersionRefused if the sender of a greeting uses another version of the protocol."""
+    version = NodeVersion(greeting.protocol, greeting.release)
+    if reason := format_version_refusal(quote_peer_name(greeting.name), version):
+        raise VersionRefused(reason)
+
+
 @dataclass
 class AdmissionPolicy:
-    """Checks a connecting child's name, token, certificate, configuration and model.
+    """Checks a connecting child's version, name, token, certificate, configuration and model.
 
     Attributes:
         roster: the children.
@@ -163,6 +174,7 @@ class AdmissionPolicy:
             raise AdmissionRefused("the first frame is not a hello")
         hello = frame.hello
         if self.assign_name is not None:
+            check_version(hello)  # a caller that can never take part must not use up a name
             hello.name = self.assign_name(hello.name)
         child = self.check_hello(frame.hello, auth, with_model=True)
         if child.is_shut_out(hello.instance):
@@ -204,6 +216,7 @@ class AdmissionPolicy:
 
     def check_entry(self, entry: pb.Entry, auth: AuthContext) -> None:
         """Check a node that asks for the configuration; raise AdmissionRefused if not admitted."""
+        check_version(entry)
         node = entry.name
         if not 0 < len(node) <= MAX_PEER_NAME_CHARS:
             raise AdmissionRefused(
@@ -243,7 +256,8 @@ class AdmissionPolicy:
             taken = f"the name {name} was given to {quote_peer_name(holder)}"
             raise AdmissionRefused(mismatch if holder == name else taken)
         try:
-            self._check_protocol_and_config(hello)
+            check_version(hello)
+            self._check_name_and_config(hello)
             if with_model:
                 self._check_model_and_environment(hello)
             self._check_certificate(holder, auth)
@@ -293,13 +307,7 @@ class AdmissionPolicy:
         """
         return 0.0 if self.launched is not None and name in self.launched else self.heartbeat
 
-    def _check_protocol_and_config(self, hello: pb.Hello) -> None:
-        if hello.protocol != frames.PROTOCOL_VERSION:
-            raise AdmissionRefused(
-                f"{quote_peer_name(hello.name)} uses version {hello.protocol} of the protocol, "
-                f"this node version {frames.PROTOCOL_VERSION}: "
-                "install the same version of hierfl on both"
-            )
+    def _check_name_and_config(self, hello: pb.Hello) -> None:
         self._check_run(hello)
         if hello.name not in self.roster:
             raise AdmissionRefused(
@@ -317,13 +325,8 @@ class AdmissionPolicy:
         """Return the remedy for a child whose configuration differs."""
         ours = ConfigDigest.from_text(self.plan)
         theirs = ConfigDigest.from_text(hello.plan)
-        needs_late_ballots = ours is not None and LATE_BALLOTS_KEY in ours.keys
-        if needs_late_ballots and hello.revision < frames.REVISION_COUNTS_LATE_BALLOTS:
-            return f"upgrade hierfl there, or remove {LATE_BALLOTS_KEY} on all nodes"
         if not (ours and theirs and {*ours.find_differing_keys(theirs)} <= {*DERIVED_KEYS}):
             return "use the same topology file on all nodes"
-        if hello.revision < frames.REVISION_MASKS_SUMMARIES:  # 0.3.0 knows only one of the keys
-            return "its release computes other noise, so upgrade hierfl there"
         return f"start it with {self.derived_options}"
 
     def _check_model_and_environment(self, hello: pb.Hello) -> None:
@@ -346,28 +349,17 @@ class AdmissionPolicy:
             if not cloud.tolerant or cloud.format_missing_settings(child):
                 raise AdmissionRefused(f"{difference}: {suggest_difference_fix(difference)}")
             warning = difference
-        elif hello.model and not hello.common:  # edges have no model
-            warning = (
-                f"{hello.name} has an earlier release of hierfl, so its code and data "
-                "cannot be checked"
-            )
         if warning:
             self._warnings.log(log.warning, hello.name, warning)
 
     def _check_run(self, hello: pb.Hello) -> None:
         """Refuse a node of another federation, or of another run of this one."""
         name = quote_peer_name(hello.name)
-        if self.federation and hello.federation != self.federation:
-            if hello.federation:
-                raise AdmissionRefused(
-                    f"{name} belongs to another federation: {quote_peer_name(hello.federation)}, "
-                    f"not {quote_peer_name(self.federation)}"
-                )
-            line = (
-                f"{name} has an earlier release, so its membership in {self.federation} "
-                "cannot be checked"
+        if self.federation and hello.federation and hello.federation != self.federation:
+            raise AdmissionRefused(
+                f"{name} belongs to another federation: {quote_peer_name(hello.federation)}, "
+                f"not {quote_peer_name(self.federation)}"
             )
-            self._warnings.log(log.info, hello.name, line)
         needs_token = self.launched is None or hello.name in self.launched
         if (needs_token or hello.token) and not _is_same_secret(hello.token, self.token):
             reason = f"{name} does not have the token of this run"

@@ -114,7 +114,7 @@ def make_server_options(
     the limit of each connection.
     """
     interval, _ = compute_ping_intervals(heartbeat, idle_heartbeat)
-    # Half the shortest interval of the children's pings. Earlier releases keep it between runs.
+    # Half the shortest interval of the children's pings.
     quarter_heartbeat_ms = int(heartbeat * 250)
     return [
         *_make_shared_options(

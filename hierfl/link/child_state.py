@@ -79,7 +79,6 @@ class ChildRoundState(Generic[AckT, ReportT]):
         is_stuck: whether the child must repeat the previous round, whose decisions the parent does
             not have.
         by_hash: whether the child was sent the hash of the first base in place of the model.
-        revision: the protocol revision for which the child's base message was built.
         spent: the recovery traffic that the child has caused, as a share of a full recovery.
         got_whole_model: whether the child was sent the whole model in place of the change.
     """
@@ -89,7 +88,6 @@ class ChildRoundState(Generic[AckT, ReportT]):
     is_out: bool = False
     is_stuck: bool = False
     by_hash: bool = False
-    revision: int = 0
     spent: float = 0.0
     got_whole_model: bool = False
 

@@ -25,7 +25,13 @@ from hierfl.link.admission_watch import report_admission
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.channel_options import MAX_FRAME_BYTES
 from hierfl.link.connections import ChildStream, ConnectionPool, ParentProtocolError
-from hierfl.link.connector import ConnectorOptions, ParentBusy, ParentConnector, RetryPolicy
+from hierfl.link.connector import (
+    ConnectorOptions,
+    ParentBusy,
+    ParentConnector,
+    ParentVersionError,
+    RetryPolicy,
+)
 from hierfl.link.deflate import MAX_DEFLATED_BYTES
 from hierfl.link.flower_compat import (
     MessageSerializer,
@@ -172,7 +178,6 @@ class PlainLinkClient:
         # The others are the devices of a topology's own loop, and edges.
         self._may_vote = self.carries_votes and vote is None and interrupt is None
         self._parent_holds_votes = False
-        self._parent_revision = 0
 
     @property
     def is_connected(self) -> bool:
@@ -220,7 +225,9 @@ class PlainLinkClient:
         inbox.served_nodes.add(self.name)
         try:
             await self._serve_streams(inbox)
-        except HierflError:
+        except HierflError as error:
+            if isinstance(error, ParentVersionError):
+                await asyncio.to_thread(self._connector.send_upgrade_notice, error.version)
             await self._end_work()
             raise
         await self._end_work()
@@ -284,7 +291,6 @@ class PlainLinkClient:
                 elif frame.HasField("welcome"):
                     self._join_run(frame.welcome.run)
                     self._parent_holds_votes = frame.welcome.holds_votes
-                    self._parent_revision = frame.welcome.revision
                     self._asked_usage = self._usage if frame.welcome.asks_usage else None
                     stream.usage = self._asked_usage
                     if frame.welcome.inflates and frame.welcome.max_frame > MAX_DEFLATED_BYTES:
@@ -335,8 +341,6 @@ class PlainLinkClient:
             costs = self._reply_costs = self._take_costs(stream, reply, held_since)
         elif costs.usage is not None:
             costs.usage.held_s = time.monotonic() - held_since
-            if self._parent_revision < frames.REVISION_SKIPS_REPEATED_USAGE:
-                costs.frames_below = ()  # they may have arrived, and would count twice
         _send_with_costs(stream, costs)
         while stream.early_pushes:
             self._send_push(stream, stream.early_pushes.pop(0))
@@ -395,16 +399,9 @@ class PlainLinkClient:
 
     def _handle_welcome(self, welcome: pb.Welcome) -> None:
         address = self._connector.address
-        federation = self._connector.federation
         self.context.node_id = welcome.node_id
         report_admission(self.name)
         log.info("connected to %s as %s", address, self.name)
-        if federation and welcome.revision < frames.REVISION_CHECKS_FEDERATION:
-            log.info(
-                "%s has an earlier release, so its membership in %s cannot be checked",
-                address,
-                federation,
-            )
         if self._asked_usage is not None:
             self._asked_usage.prepare()
         self._on_welcome(welcome)

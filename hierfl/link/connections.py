@@ -27,7 +27,7 @@ from hierfl.link.frame_writer import BallotAccumulator, FrameWriter, parse_bundl
 from hierfl.link.frames import FrameParser, FrameReader, StepAnswer, WireFrame
 from hierfl.link.host_names import needs_lookup
 from hierfl.link.network_meter import DOWN, UP
-from hierfl.link.paced_calls import PACED_METADATA, STREAM_ERRORS, PacedStream
+from hierfl.link.paced_calls import STREAM_ERRORS, PacedStream
 from hierfl.link.pieces import FIRST_BATCH_BYTES
 from hierfl.link.usage_reporter import UsageReporter
 from hierfl.tls.signing import NodeSigner
@@ -40,9 +40,6 @@ MAX_UNREAD_FRAMES = 64
 
 MAX_UNSENT_FRAMES = 1000
 """Progress frames are dropped while this many frames wait for a slow parent."""
-
-SHARED_CALL_METADATA = ("hierfl-shared", "yes")
-"""The gRPC metadata with which a parent confirms that several streams may share the call."""
 
 SINGLE_STREAM_NUMBER = 1
 """The number of the stream on a connection without bundles."""
@@ -95,11 +92,8 @@ class ConnectionPool:
         """Return the connection for a node's next stream, whose frames have up to `limit` bytes."""
         connection = self._connections.get(connector.address)
         if connection is None or not (connection.is_open and connection.is_shared):
-            # The previous connection may have found that the parent cannot share connections.
-            shared = self._shared if connection is None else connection.is_shared
-            connection = ParentConnection(
-                connector, limit, shared, self._make_accumulator if shared else None
-            )
+            make_accumulator = self._make_accumulator if self._shared else None
+            connection = ParentConnection(connector, limit, self._shared, make_accumulator)
             self._connections[connector.address] = connection
         return connection
 
@@ -116,8 +110,7 @@ class ParentConnection:
 
     Attributes:
         is_open: whether the connection is still usable.
-        is_shared: `shared` at first; False if the parent runs hierfl's first release, which cannot
-            share connections.
+        is_shared: see `shared`.
         voted_streams: the streams whose ballots are not written yet.
     """
 
@@ -133,9 +126,9 @@ class ParentConnection:
         self.is_open = True
         self.is_shared = shared
         # A parent that has no run takes at most `MAX_CALL_BYTES`, whatever the run's limit is.
-        self._max_bundle_bytes = min(limit, MAX_CALL_BYTES) - SMALL_BUNDLE_BYTES
+        max_bundle_bytes = min(limit, MAX_CALL_BYTES) - SMALL_BUNDLE_BYTES
         self.writer = FrameWriter(
-            self._max_bundle_bytes if shared else None, make_accumulator, self._notify_written
+            max_bundle_bytes if shared else None, make_accumulator, self._notify_written
         )
         self.voted_streams: list[ChildStream] = []
         self._streams: dict[int, ChildStream] = {}
@@ -176,9 +169,7 @@ class ParentConnection:
                 target = await asyncio.to_thread(self.connector.resolve_target)
             async with self.connector.create_channel(self.limit, grpc.aio, target) as channel:
                 method = frames.ATTACH_ALL_METHOD if self.is_shared else frames.ATTACH_METHOD
-                await self._read_and_write(
-                    channel.stream_stream(method)(metadata=(PACED_METADATA,))
-                )
+                await self._read_and_write(channel.stream_stream(method)())
         except asyncio.CancelledError:
             # A cancelled task would keep the call alive in its traceback, and with it the socket.
             return
@@ -199,12 +190,6 @@ class ParentConnection:
 
         Unlike `call.read`, iterating goes on to the goodbye after a late write has failed.
         """
-        is_served = not self.is_shared or SHARED_CALL_METADATA in tuple(
-            await call.initial_metadata()
-        )
-        if not is_served and await call.code() is grpc.StatusCode.UNIMPLEMENTED:
-            self.is_shared = False
-            raise ParentBusy("the parent's release is too old for devices to share a connection")
         count_message = self.connector.stream_bytes.add_message
 
         def write(data: bytes) -> Awaitable[object]:
@@ -215,8 +200,6 @@ class ParentConnection:
         paced = PacedStream(write, self.limit)
         writing = asyncio.create_task(self._write(paced))
         try:
-            # After the hello, since a parent up to 0.5.0 sends its metadata with its first frame.
-            paced.is_paced = PACED_METADATA in tuple(await call.initial_metadata())
             async for data in call:
                 count_message(DOWN, len(data))
                 if (message := paced.feed(data)) is not None:
@@ -227,10 +210,8 @@ class ParentConnection:
 
     async def _write(self, paced: PacedStream) -> None:
         # The first message must arrive whole and within a heartbeat, so it has only a few hellos.
-        # But a parent up to 0.5.0 that has no run answers only the hellos of the first message.
-        max_bytes = FIRST_BATCH_BYTES if paced.is_paced else self._max_bundle_bytes
         with suppress(*STREAM_ERRORS):  # the task that reads the stream reports the error
-            await paced.write_whole(self.writer.take_first_message(max_bytes))
+            await paced.write_whole(self.writer.take_first_message(FIRST_BATCH_BYTES))
             await self.writer.run(paced.write)
 
     def _receive(self, data: bytes) -> None:

@@ -9,7 +9,7 @@ import logging
 import random
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, TypedDict, TypeVar
 
@@ -33,6 +33,12 @@ from hierfl.link.host_names import NameNotResolved, resolve_target
 from hierfl.link.network_meter import StreamBytes
 from hierfl.link.proxy import parse_proxy_url, warn_of_unusable_proxy
 from hierfl.link.tls_probe import HANDSHAKE_TIMEOUT_S, is_tls_server
+from hierfl.link.versions import (
+    UPGRADE_NOTICE,
+    NodeVersion,
+    describe_version_mismatch,
+    parse_version_refusal,
+)
 from hierfl.membership.deadlines import MAX_RETRY_DELAY_S
 from hierfl.membership.retries import RetrySchedule, RetryVerdict
 from hierfl.process.log_throttle import LogThrottle, RepeatedLineFilter
@@ -49,6 +55,18 @@ class ParentBusy(Exception):
 
 class MethodNotServed(PeerRefused):
     """The parent is reachable, but does not serve this gRPC method in its current phase."""
+
+
+class ParentVersionError(PeerRefused):
+    """The parent at an address uses another version of the protocol than its child.
+
+    Attributes:
+        version: the parent's version.
+    """
+
+    def __init__(self, address: str, version: NodeVersion, child: str) -> None:
+        super().__init__(describe_version_mismatch(f"the parent at {address}", version, child))
+        self.version = version
 
 
 class CallCancelled(Exception):
@@ -227,7 +245,25 @@ class ParentConnector:
             MethodNotServed: if the parent does not have the method.
             HierflError: see `RetryPolicy`.
         """
-        retry_policy = retry_policy or RetryPolicy(self)
+        try:
+            return self._repeat_attempt(attempt, retry_policy or RetryPolicy(self))
+        except ParentVersionError as error:
+            self.send_upgrade_notice(error.version)
+            raise
+
+    def send_upgrade_notice(self, parent: NodeVersion) -> None:
+        """Let the log of an outdated parent say that it must be upgraded; blocks for a moment.
+
+        The notice is the name in a hello, since each parent logs the name of a refused caller.
+        """
+        if not parent.is_outdated:
+            return
+        hello = frames.encode_hello(f"{UPGRADE_NOTICE}, for {self.name}")
+        with suppress(grpc.RpcError), self.create_channel() as channel:
+            attach = channel.stream_stream(frames.ATTACH_METHOD)
+            next(attach(iter([hello]), timeout=HANDSHAKE_TIMEOUT_S), None)
+
+    def _repeat_attempt(self, attempt: Callable[[Any], T], retry_policy: RetryPolicy) -> T:
         while True:
             try:
                 with self.borrow_channel() as channel, self.canceller.watch(channel):
@@ -258,8 +294,9 @@ class ParentConnector:
                 return ParentBusy(reason)
             case pb.Goodbye.FAILED:
                 return ParentFailed(reason)
-            case _:
-                return PeerRefused(f"the parent at {self.address} refused {self.name}: {reason}")
+        if version := parse_version_refusal(reason):
+            return ParentVersionError(self.address, version, self.name)
+        return PeerRefused(f"the parent at {self.address} refused {self.name}: {reason}")
 
 
 class RetryPolicy:

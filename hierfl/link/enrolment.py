@@ -85,7 +85,6 @@ class EnrolmentServer:
         for child in listener.roster:
             child.enrolment = ChildEnrolmentState()
         self._merged: tuple[bytes, SummaryValidator] | None = None
-        self._full_summary = b""
 
     def __enter__(self) -> EnrolmentServer:
         self.listener.open({**self.methods, **self._extra_methods}, self._choose_goodbye)
@@ -164,17 +163,15 @@ class EnrolmentServer:
                 state.refused = time.time(), sanitize_peer_message(reason)
                 self._changed.notify_all()
 
-    def publish_summary(self, merged: bytes, validate: SummaryValidator, full: bytes = b"") -> None:
+    def publish_summary(self, merged: bytes, validate: SummaryValidator) -> None:
         """Send the merged summary to all waiting children, and at once to those that come later.
 
         Args:
             merged: the summary of all nodes' data.
             validate: called with (child, its summary); returns why the child is refused, or "".
-            full: see `EnrolReply.full_facts`.
         """
         with self._changed:
             self._merged = merged, validate
-            self._full_summary = full
             for name, state in self._iter_states():
                 if state.request is not None:
                     state.answer(self._make_reply(name, state.request.facts))
@@ -191,7 +188,7 @@ class EnrolmentServer:
     @property
     def merged_summary(self) -> bytes:
         """The summary of all nodes' data; b"" before `publish_summary`."""
-        return b"" if self._merged is None else self._full_summary or self._merged[0]
+        return b"" if self._merged is None else self._merged[0]
 
     def _iter_states(self) -> Iterator[tuple[str, ChildEnrolmentState]]:
         return ((child.name, child.enrolment) for child in self._roster)
@@ -217,7 +214,6 @@ class EnrolmentServer:
             request = await self._admission.admit_call(pb.EnrolRequest, data, context)
         except AdmissionRefused as refusal:
             return _make_refusal(str(refusal), refusal.code).SerializeToString()
-        request.facts = request.full_facts or request.facts
         hello = request.hello
         child = self._admission.register_call(hello, context.peer())
         reserve_s = 0.0
@@ -294,7 +290,7 @@ class EnrolmentServer:
         if summary and (reason := validate(child, summary)):
             self._throttle.log(log.warning, child, f"refused {child}: {reason}")
             return _make_refusal(reason)
-        return pb.EnrolReply(facts=merged, full_facts=self._full_summary)
+        return pb.EnrolReply(facts=merged)
 
 
 def _make_refusal(reason: str, code: pb.Goodbye.Code = pb.Goodbye.REFUSED) -> pb.EnrolReply:

@@ -44,7 +44,6 @@ class EnrolmentClient(ParentConnector):
         mask_statistics: Callable[[pb.Sum], bytes] | None = None,
         remarks: Sequence[str] = (),
         marks: Sequence[bytes] = (),
-        full_facts: bytes = b"",
         class_shares: bytes = b"",
     ) -> bytes:
         """Send the summary of this node's data, and wait for the summary of all nodes' data.
@@ -56,7 +55,6 @@ class EnrolmentClient(ParentConnector):
                 the sum is not for the node's present key; None: the node sends no statistics.
             remarks: human-readable warnings about the data.
             marks: see `EnrolRequest.marks`.
-            full_facts: see `EnrolRequest.full_facts`.
             class_shares: see `EnrolRequest.class_shares`.
 
         Returns:
@@ -76,7 +74,6 @@ class EnrolmentClient(ParentConnector):
             key=key,
             remarks=map(format_for_peer, remarks),
             marks=marks,
-            full_facts=full_facts,
             class_shares=class_shares,
         )
         if request.ByteSize() > MAX_CALL_BYTES:
@@ -95,7 +92,7 @@ class EnrolmentClient(ParentConnector):
     def query_parent(self, is_first: bool = True) -> pb.EnrolReply:
         """Return what the parent knows before this node enrols; see `enrol` for errors.
 
-        The reply's fields are empty if they are not known, or if the parent has an earlier release.
+        The reply's fields are empty if they are not known.
 
         Args:
             is_first: whether the parent shall compare the configurations.
@@ -184,7 +181,6 @@ class EnrolmentClient(ParentConnector):
             raise
         reply = frames.parse_protobuf(pb.EnrolReply, data, "a reply to an enrolment")
         if not reply.goodbye.code:
-            reply.facts = reply.full_facts or reply.facts
             return reply
         if reply.goodbye.reason != frames.ALREADY_CONNECTED.format(name=self.name):
             retry_policy.reset_timeout()

@@ -13,8 +13,8 @@ def query_environment(connector: ParentConnector) -> str:
     """Wait for the parent's run, and return the `Welcome.common` that a stream would get.
 
     Returns:
-        "" if the parent has a release up to 0.7.0, or refuses the child.
-        The child's stream then learns the reason, and the parent records it.
+        "" if the parent refuses the child. The child's stream then learns the reason, and the
+        parent records it.
 
     Raises:
         HierflError: see `RetryPolicy`; also if the run is over or has failed.

@@ -13,54 +13,9 @@ from hierfl.config.option_groups import shorten_fingerprint
 from hierfl.errors import LinkError, ParentFailed, RunAlreadyFinished, format_for_peer
 from hierfl.link import link_pb2 as pb
 from hierfl.link.deflate import FrameInflater
+from hierfl.link.versions import OWN_VERSION
 
 M = TypeVar("M", bound=ProtobufMessage)
-
-PROTOCOL_VERSION = 7
-"""The version of the protocol. Peers with different versions do not connect."""
-
-PROTOCOL_REVISION = 11
-"""The number of the last addition to the protocol; peers may have different ones.
-
-1: a parent sends new nodes a configuration in the format that they read.
-2: a device that has built the first model is sent only its hash.
-3: nodes are told which base was the best model; between two runs, they wait at their parent.
-4: a child sends the name of its federation, and its process id when it enrols.
-5: a parent accepts the devices' spent privacy budget in the reply to a base; edges and regions
-   say which nodes were absent from a round, and which devices an evaluation covers.
-6: with `secure-sum`, devices mask their metrics and their time step; a region reports its control
-   variate, and can send the exact model together with a change.
-7: edges and regions report their links' IP bytes, and relay the messages of Flower apps; short
-   frames are deflated; a child that waits for a run confirms its connection before that run is due;
-   children say who has a model; a parent stays after a run for edges that need the model's files.
-8: children report their own usage and the usage of the nodes below, if their parent asks for it.
-9: the optimizers of a Flower app vote; the reply to a base has warnings about the model.
-10: the messages of a Flower app have their position in the run, and replies the versions of the
-   nodes' states; a repeated reply repeats the usage of the nodes below, which counts once.
-   Nodes vote on their weights, say when they leave a vote, and mask the zeros of vectors.
-11: edges and regions report their devices' shares of the ballots and of the data, and how many
-   devices are late for an evaluation. An edge that counts late ballots tells a device which of its
-   ballots have counted.
-"""
-
-REVISION_FIRST_BY_HASH = 2
-REVISION_KEEPS_BEST = 3
-REVISION_CHECKS_FEDERATION = 4
-REVISION_ACCEPTS_PRIVACY = 5
-REVISION_COMPARES_EVALUATIONS = 5
-REVISION_ACCEPTS_ABSENT_NODES = 5
-REVISION_MASKS_SUMMARIES = 6
-REVISION_LINKS_REGIONS = 6
-REVISION_COUNTS_NETWORK = 7
-REVISION_CONFIRMS_WAIT = 7
-REVISION_FETCHES_MODEL = 7
-REVISION_RELAYS_MESSAGES = 7
-REVISION_ACCEPTS_WARNINGS = 9
-REVISION_KEEPS_APP_STATE = 10
-REVISION_SKIPS_REPEATED_USAGE = 10
-REVISION_WEIGHS_VOTES = 10
-REVISION_COUNTS_LATE_BALLOTS = 11
-REVISION_REPORTS_SHARES = 11
 
 MODEL_HOLDER_FIELDS = ("repeated_model_at", "other_model_at")
 """The fields of `Hello` that name a node with a model of an earlier run."""
@@ -124,7 +79,9 @@ def build_hello(name: str, *, max_bytes: int = MAX_FRAMING_BYTES, **fields: Any)
         max_bytes: the longest frame that the parent accepts; `common` is shortened to fit.
         fields: the other fields of the message.
     """
-    hello = pb.Hello(name=name, protocol=PROTOCOL_VERSION, revision=PROTOCOL_REVISION, **fields)
+    hello = pb.Hello(
+        name=name, protocol=OWN_VERSION.protocol, release=OWN_VERSION.release, **fields
+    )
     used = len(hello.plan) + len(hello.model) + GREETING_RESERVE_BYTES
     hello.common = shorten_fingerprint(hello.common, min(max_bytes, MAX_HELLO_BYTES) - used)
     return hello
@@ -152,7 +109,6 @@ def encode_welcome(
         node_id=node_id,
         model=model,
         max_frame=max_frame,
-        revision=PROTOCOL_REVISION,
         common=common,
         inflates=inflates,
         asks_usage=asks_usage,

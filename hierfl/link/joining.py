@@ -14,6 +14,7 @@ from pathlib import Path
 
 from hierfl.errors import ConfigError
 from hierfl.link import link_pb2 as pb
+from hierfl.link.versions import OWN_VERSION
 from hierfl.process.replace_file import replace_file
 
 log = logging.getLogger(__name__)
@@ -99,9 +100,11 @@ class FreeNamePool:
         self._holders = holders
 
 
-def make_entry_reply(entry: pb.Entry, config: str, name: str) -> pb.Place:
-    """Return a registering node's name and the configuration, in a format that the node reads."""
-    return pb.Place(config=config, name=name)
+def make_entry_reply(config: str, name: str) -> pb.Place:
+    """Return the reply to a registering node: the configuration, and the node's name in it."""
+    return pb.Place(
+        config=config, name=name, protocol=OWN_VERSION.protocol, release=OWN_VERSION.release
+    )
 
 
 def _read_holders(file: Path) -> dict[str, str]:

@@ -359,7 +359,7 @@ class LinkGrid(BaseGrid, StreamHandler):
                 self.roster.handle(events.ChildRestarted(child.name))
         child.streamed = hello.instance
         child.outbox = outbox  # first, because other threads act on the event
-        self.roster.readmit(child.name, hello.revision)
+        self.roster.readmit(child.name)
         if child.label == child.name:
             self._set_presence(child, outbox, f" at round {hello.round}, decision {hello.applied}")
         else:  # no topology says where this caller is, and it takes no steps

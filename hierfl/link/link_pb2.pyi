@@ -8,27 +8,33 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Entry(_message.Message):
-    __slots__ = ("name", "token", "subtree", "revision")
+    __slots__ = ("name", "token", "subtree", "protocol", "release")
     NAME_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     SUBTREE_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     name: str
     token: str
     subtree: str
-    revision: int
-    def __init__(self, name: _Optional[str] = ..., token: _Optional[str] = ..., subtree: _Optional[str] = ..., revision: _Optional[int] = ...) -> None: ...
+    protocol: int
+    release: str
+    def __init__(self, name: _Optional[str] = ..., token: _Optional[str] = ..., subtree: _Optional[str] = ..., protocol: _Optional[int] = ..., release: _Optional[str] = ...) -> None: ...
 
 class Place(_message.Message):
-    __slots__ = ("config", "name")
+    __slots__ = ("config", "name", "protocol", "release")
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     config: str
     name: str
-    def __init__(self, config: _Optional[str] = ..., name: _Optional[str] = ...) -> None: ...
+    protocol: int
+    release: str
+    def __init__(self, config: _Optional[str] = ..., name: _Optional[str] = ..., protocol: _Optional[int] = ..., release: _Optional[str] = ...) -> None: ...
 
 class EnrolRequest(_message.Message):
-    __slots__ = ("hello", "facts", "progress", "sits_out", "key", "figures", "sum", "remarks", "marks", "full_facts", "class_shares")
+    __slots__ = ("hello", "facts", "progress", "sits_out", "key", "figures", "sum", "remarks", "marks", "class_shares")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     FACTS_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
@@ -38,7 +44,6 @@ class EnrolRequest(_message.Message):
     SUM_FIELD_NUMBER: _ClassVar[int]
     REMARKS_FIELD_NUMBER: _ClassVar[int]
     MARKS_FIELD_NUMBER: _ClassVar[int]
-    FULL_FACTS_FIELD_NUMBER: _ClassVar[int]
     CLASS_SHARES_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     facts: bytes
@@ -49,9 +54,8 @@ class EnrolRequest(_message.Message):
     sum: bytes
     remarks: _containers.RepeatedScalarFieldContainer[str]
     marks: _containers.RepeatedScalarFieldContainer[bytes]
-    full_facts: bytes
     class_shares: bytes
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., facts: _Optional[bytes] = ..., progress: _Optional[_Iterable[bytes]] = ..., sits_out: _Optional[str] = ..., key: _Optional[_Union[SignedKey, _Mapping]] = ..., figures: _Optional[bytes] = ..., sum: _Optional[bytes] = ..., remarks: _Optional[_Iterable[str]] = ..., marks: _Optional[_Iterable[bytes]] = ..., full_facts: _Optional[bytes] = ..., class_shares: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., facts: _Optional[bytes] = ..., progress: _Optional[_Iterable[bytes]] = ..., sits_out: _Optional[str] = ..., key: _Optional[_Union[SignedKey, _Mapping]] = ..., figures: _Optional[bytes] = ..., sum: _Optional[bytes] = ..., remarks: _Optional[_Iterable[str]] = ..., marks: _Optional[_Iterable[bytes]] = ..., class_shares: _Optional[bytes] = ...) -> None: ...
 
 class Sum(_message.Message):
     __slots__ = ("id", "voters", "keys", "facts")
@@ -106,23 +110,21 @@ class ModelPart(_message.Message):
     def __init__(self, file: _Optional[str] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class EnrolReply(_message.Message):
-    __slots__ = ("facts", "goodbye", "sum", "common", "key", "full_facts")
+    __slots__ = ("facts", "goodbye", "sum", "common", "key")
     FACTS_FIELD_NUMBER: _ClassVar[int]
     GOODBYE_FIELD_NUMBER: _ClassVar[int]
     SUM_FIELD_NUMBER: _ClassVar[int]
     COMMON_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
-    FULL_FACTS_FIELD_NUMBER: _ClassVar[int]
     facts: bytes
     goodbye: Goodbye
     sum: Sum
     common: str
     key: bytes
-    full_facts: bytes
-    def __init__(self, facts: _Optional[bytes] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., sum: _Optional[_Union[Sum, _Mapping]] = ..., common: _Optional[str] = ..., key: _Optional[bytes] = ..., full_facts: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, facts: _Optional[bytes] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., sum: _Optional[_Union[Sum, _Mapping]] = ..., common: _Optional[str] = ..., key: _Optional[bytes] = ...) -> None: ...
 
 class Tunnelled(_message.Message):
-    __slots__ = ("config", "run", "frame", "over", "token", "name", "facts", "payloads", "reads_profile")
+    __slots__ = ("config", "run", "frame", "over", "token", "name", "facts", "payloads")
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     FRAME_FIELD_NUMBER: _ClassVar[int]
@@ -131,7 +133,6 @@ class Tunnelled(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     FACTS_FIELD_NUMBER: _ClassVar[int]
     PAYLOADS_FIELD_NUMBER: _ClassVar[int]
-    READS_PROFILE_FIELD_NUMBER: _ClassVar[int]
     config: str
     run: str
     frame: bytes
@@ -140,8 +141,7 @@ class Tunnelled(_message.Message):
     name: str
     facts: bytes
     payloads: _containers.RepeatedScalarFieldContainer[bytes]
-    reads_profile: bool
-    def __init__(self, config: _Optional[str] = ..., run: _Optional[str] = ..., frame: _Optional[bytes] = ..., over: _Optional[bool] = ..., token: _Optional[str] = ..., name: _Optional[str] = ..., facts: _Optional[bytes] = ..., payloads: _Optional[_Iterable[bytes]] = ..., reads_profile: _Optional[bool] = ...) -> None: ...
+    def __init__(self, config: _Optional[str] = ..., run: _Optional[str] = ..., frame: _Optional[bytes] = ..., over: _Optional[bool] = ..., token: _Optional[str] = ..., name: _Optional[str] = ..., facts: _Optional[bytes] = ..., payloads: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Bundle(_message.Message):
     __slots__ = ("parts",)
@@ -298,7 +298,7 @@ class LongMessage(_message.Message):
     def __init__(self, message: _Optional[bytes] = ..., sizes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("name", "protocol", "run", "model", "plan", "instance", "round", "applied", "token", "revision", "federation", "common", "inflates", "failed_attempts", "repeated_model_at", "other_model_at", "learned_ping_s", "may_vote")
+    __slots__ = ("name", "protocol", "run", "model", "plan", "instance", "round", "applied", "token", "federation", "common", "inflates", "failed_attempts", "repeated_model_at", "other_model_at", "learned_ping_s", "may_vote", "release")
     NAME_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
@@ -308,7 +308,6 @@ class Hello(_message.Message):
     ROUND_FIELD_NUMBER: _ClassVar[int]
     APPLIED_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     COMMON_FIELD_NUMBER: _ClassVar[int]
     INFLATES_FIELD_NUMBER: _ClassVar[int]
@@ -317,6 +316,7 @@ class Hello(_message.Message):
     OTHER_MODEL_AT_FIELD_NUMBER: _ClassVar[int]
     LEARNED_PING_S_FIELD_NUMBER: _ClassVar[int]
     MAY_VOTE_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     name: str
     protocol: int
     run: str
@@ -326,7 +326,6 @@ class Hello(_message.Message):
     round: int
     applied: int
     token: str
-    revision: int
     federation: str
     common: str
     inflates: bool
@@ -335,15 +334,15 @@ class Hello(_message.Message):
     other_model_at: str
     learned_ping_s: float
     may_vote: bool
-    def __init__(self, name: _Optional[str] = ..., protocol: _Optional[int] = ..., run: _Optional[str] = ..., model: _Optional[str] = ..., plan: _Optional[str] = ..., instance: _Optional[str] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., token: _Optional[str] = ..., revision: _Optional[int] = ..., federation: _Optional[str] = ..., common: _Optional[str] = ..., inflates: _Optional[bool] = ..., failed_attempts: _Optional[int] = ..., repeated_model_at: _Optional[str] = ..., other_model_at: _Optional[str] = ..., learned_ping_s: _Optional[float] = ..., may_vote: _Optional[bool] = ...) -> None: ...
+    release: str
+    def __init__(self, name: _Optional[str] = ..., protocol: _Optional[int] = ..., run: _Optional[str] = ..., model: _Optional[str] = ..., plan: _Optional[str] = ..., instance: _Optional[str] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., token: _Optional[str] = ..., federation: _Optional[str] = ..., common: _Optional[str] = ..., inflates: _Optional[bool] = ..., failed_attempts: _Optional[int] = ..., repeated_model_at: _Optional[str] = ..., other_model_at: _Optional[str] = ..., learned_ping_s: _Optional[float] = ..., may_vote: _Optional[bool] = ..., release: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("run", "node_id", "model", "max_frame", "revision", "common", "inflates", "asks_usage", "holds_votes")
+    __slots__ = ("run", "node_id", "model", "max_frame", "common", "inflates", "asks_usage", "holds_votes")
     RUN_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     MAX_FRAME_FIELD_NUMBER: _ClassVar[int]
-    REVISION_FIELD_NUMBER: _ClassVar[int]
     COMMON_FIELD_NUMBER: _ClassVar[int]
     INFLATES_FIELD_NUMBER: _ClassVar[int]
     ASKS_USAGE_FIELD_NUMBER: _ClassVar[int]
@@ -352,12 +351,11 @@ class Welcome(_message.Message):
     node_id: int
     model: str
     max_frame: int
-    revision: int
     common: str
     inflates: bool
     asks_usage: bool
     holds_votes: bool
-    def __init__(self, run: _Optional[str] = ..., node_id: _Optional[int] = ..., model: _Optional[str] = ..., max_frame: _Optional[int] = ..., revision: _Optional[int] = ..., common: _Optional[str] = ..., inflates: _Optional[bool] = ..., asks_usage: _Optional[bool] = ..., holds_votes: _Optional[bool] = ...) -> None: ...
+    def __init__(self, run: _Optional[str] = ..., node_id: _Optional[int] = ..., model: _Optional[str] = ..., max_frame: _Optional[int] = ..., common: _Optional[str] = ..., inflates: _Optional[bool] = ..., asks_usage: _Optional[bool] = ..., holds_votes: _Optional[bool] = ...) -> None: ...
 
 class Verdict(_message.Message):
     __slots__ = ("code", "reason", "time", "padding", "common")

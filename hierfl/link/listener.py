@@ -28,6 +28,7 @@ from hierfl.link.admission import (
     AdmissionPolicy,
     AdmissionRefused,
     CallContext,
+    VersionRefused,
     quote_peer_name,
 )
 from hierfl.link.bind import (
@@ -273,10 +274,15 @@ class ParentListener:
         wait of all devices that may use it.
         """
         if len(data) <= MAX_CALL_BYTES:
-            with suppress(LinkError, AdmissionRefused):
+            try:
                 hello = frames.parse_protobuf(pb.Waiting, data, "a request").hello
                 self.admission.check_hello(hello, context.auth_context())
                 self.admission.count_call(hello, context.peer(), len(data))
+            except VersionRefused as refusal:
+                # A child that is refused only when it enrols waits for the end of the run.
+                await self.admission.reject_call(refusal, context)
+            except (LinkError, AdmissionRefused):
+                pass  # the child learns the reason when it tries to take part in the run
         if self.awaits_parent or self.admission.closed_reason:
             await context.abort(grpc.StatusCode.UNAVAILABLE, frames.RELEASED)
         await context.abort(grpc.StatusCode.UNIMPLEMENTED, "a run is going on")
@@ -318,7 +324,7 @@ class ParentListener:
                 )
             # A node that the topology names keeps its own name.
             if node in self.roster and free_names.get_holder(node) == node:
-                return joining.make_entry_reply(entry, free_names.select_config(node), node)
+                return joining.make_entry_reply(free_names.select_config(node), node)
             name = free_names.assign_name(node, lambda name: self.roster[name].is_used)
             if name is None:
                 raise AdmissionRefused(f"{free_names.parent} has no free name left")
@@ -330,7 +336,7 @@ class ParentListener:
         except AdmissionRefused as refusal:
             await self.admission.reject_call(refusal, context)
         log.info("%s takes part as %s", quote_peer_name(node), name)
-        return joining.make_entry_reply(entry, free_names.select_config(name), name)
+        return joining.make_entry_reply(free_names.select_config(name), name)
 
     # -- the address -----------------------------------------------------------------------------
 

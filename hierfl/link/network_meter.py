@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from hierfl.link import link_pb2 as pb
-from hierfl.link.frames import REVISION_COUNTS_NETWORK
 
 TIERS = ("device", "edge", "region")
 LINK_NAMES = tuple(f"{tier}_{way}" for tier in TIERS for way in ("up", "down"))
@@ -154,8 +153,7 @@ class NetworkMeter:
         tiers: for each child one of `TIERS`; the links of other children are not counted.
 
     Attributes:
-        is_partial: whether some link is not counted: the link of a board, or a link below a node of
-            an earlier release.
+        is_partial: whether some link is not counted, such as the link of a board.
     """
 
     def __init__(self, tiers: Mapping[str, str] | None = None) -> None:
@@ -170,7 +168,7 @@ class NetworkMeter:
     ) -> ConnectionMeter:
         """Count an admitted child's call, and its connection if `peer` is a new address or port."""
         tier = self._tiers.get(hello.name)
-        if tier is None or (tier != "device" and hello.revision < REVISION_COUNTS_NETWORK):
+        if tier is None:
             self.is_partial = True
         known = self._connections.setdefault(hello.name, {})
         counts = self._counts[tier] if tier else [0, 0]

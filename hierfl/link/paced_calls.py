@@ -1,8 +1,7 @@
 """Puts a `MessagePacer` on gRPC's calls: on the streams of a run, and on calls with one request.
 
-A stream is paced if both ends send `PACED_METADATA`. A method with one request has a twin with
-streams in both directions, whose name ends in `PACED_SUFFIX`. Releases up to 0.5.0 have neither
-paced streams nor these twins.
+A method with one request has a twin with streams in both directions, whose name ends in
+`PACED_SUFFIX`.
 """
 
 from __future__ import annotations
@@ -22,6 +21,8 @@ from hierfl.link.frames import MAX_FRAMING_BYTES
 from hierfl.link.pieces import EMPTY_PIECE, RECEIPT, MessagePacer, MessageTooLong
 
 PACED_METADATA = ("hierfl-paced", "yes")
+"""The gRPC metadata with which a parent confirms that it has taken the call of a twin."""
+
 PACED_SUFFIX = "Paced"
 
 STREAM_ERRORS = (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
@@ -34,13 +35,9 @@ class PacedStream:
     Args:
         write: writes a gRPC message.
         limit: the longest message that is accepted, in bytes.
-        is_paced: whether the peer has agreed; until then, messages pass as they are.
     """
 
-    def __init__(
-        self, write: Callable[[bytes], Awaitable[object]], limit: int, is_paced: bool = False
-    ) -> None:
-        self.is_paced = is_paced
+    def __init__(self, write: Callable[[bytes], Awaitable[object]], limit: int) -> None:
         self._write = write
         self._pacer = MessagePacer(limit)
         self._writing = asyncio.Lock()  # gRPC allows one write at a time
@@ -50,7 +47,7 @@ class PacedStream:
 
     async def write(self, message: bytes) -> None:
         """Write a message, and return when the next one may follow."""
-        for data in self._pacer.split(message) if self.is_paced else (message,):
+        for data in self._pacer.split(message):
             async with self._writing:
                 await self._write(data)
             while self._pacer.must_wait and not self._is_flushing:
@@ -78,8 +75,6 @@ class PacedStream:
 
     def feed(self, data: bytes) -> bytes | None:
         """Process a gRPC message from the peer; see `MessagePacer.feed`."""
-        if not self.is_paced:
-            return data
         message = self._pacer.feed(data)
         if data == RECEIPT:
             self._may_write.set()
@@ -128,7 +123,7 @@ def make_paced_handler(handler: grpc.RpcMethodHandler) -> grpc.RpcMethodHandler:
 
     async def serve(_: object, context: Any) -> None:
         await context.send_initial_metadata((PACED_METADATA,))
-        stream = PacedStream(context.write, MAX_CALL_BYTES, is_paced=True)
+        stream = PacedStream(context.write, MAX_CALL_BYTES)
         try:
             request = (handler.request_deserializer or bytes)(await read_message(stream, context))
         except Exception as error:  # protobuf's DecodeError has no common public base
@@ -165,7 +160,7 @@ def call_paced(
 
     Args:
         channel: leads to the parent.
-        method: "/SERVICE/METHOD"; its paced twin is called if the parent has it.
+        method: "/SERVICE/METHOD"; its paced twin is called.
         request: the serialized request.
         timeout: seconds for the whole call; None: no limit.
         on_received: called when the parent has taken the call, which it may then hold for long.
@@ -196,12 +191,6 @@ def call_paced(
             send_what_is_due()
             if reply is not None:
                 yield reply
-        return
-    except grpc.RpcError as error:
-        if error.code() != grpc.StatusCode.UNIMPLEMENTED:
-            raise
     finally:
         call.cancel()
         outbox.put(None)  # ends gRPC's thread that reads the outbox
-    on_received()
-    yield from channel.unary_stream(method)(request, timeout=timeout)

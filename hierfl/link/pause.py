@@ -149,7 +149,7 @@ class PauseServer:
         due = self._next_run_at
         seconds_left = due and due - time.time()
         valid_s = math.inf
-        if seconds_left is not None and hello.revision >= frames.REVISION_CONFIRMS_WAIT:
+        if seconds_left is not None:
             valid_s = idle.compute_check_delay_s(seconds_left) + idle.CHECK_GRACE_S
         self._confirmed_until[hello.name] = time.monotonic() + valid_s
         self._admission.meter.add_reply(hello.name, context.peer(), 0)
@@ -199,10 +199,14 @@ def download_model_parts(
 
     Raises:
         ParentBusy: if the parent cannot be reached, or is in a run.
+        PeerRefused: if the parent does not admit this node.
     """
     request = pb.ModelRequest(hello=connector.make_hello(), sha256=sha256).SerializeToString()
     try:
         for data in call_paced(channel, GET_MODEL_METHOD, request):
             yield frames.parse_protobuf(pb.ModelPart, data, "a part of a model")
     except grpc.RpcError as error:
+        if error.code() == grpc.StatusCode.PERMISSION_DENIED:
+            refusal = pb.Goodbye(code=pb.Goodbye.REFUSED, reason=error.details())
+            raise connector.make_goodbye_error(refusal) from None
         raise ParentBusy(str(error)) from None

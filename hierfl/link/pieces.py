@@ -5,7 +5,7 @@ slow link, gRPC's ping then waits behind these bytes, and the connection counts 
 receipts, only a few seconds' worth of bytes are under way, and both ends keep hearing from each
 other.
 
-Between peers that have agreed on pacing, a gRPC message is one of three things:
+On a paced call, a gRPC message is one of three things:
 
     empty                           a receipt
     `MARK`, a byte of flags, data   a piece of a message

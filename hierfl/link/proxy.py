@@ -92,5 +92,5 @@ def _matches_host(entry: str, host: str) -> bool:
 
 @cache
 def warn_of_unusable_proxy() -> None:
-    """Log, once in a process, that the proxy is not used; released topologies may name one."""
+    """Log, once in a process, that the proxy is not used."""
     log.warning("proxy: %s", HTTPS_PROXY_PROBLEM)

@@ -18,11 +18,12 @@ import grpc
 from hierfl.errors import LinkError, ParentUnreachable, PeerRefused
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission import AdmissionRefused, CallContext
-from hierfl.link.connector import MethodNotServed, ParentConnector
+from hierfl.link.connector import MethodNotServed, ParentConnector, ParentVersionError
 from hierfl.link.frames import parse_protobuf
 from hierfl.link.joining import ENTER_METHOD, make_entry_reply
 from hierfl.link.listener import ParentListener, make_entry_handler
 from hierfl.link.paced_calls import call_paced
+from hierfl.link.versions import OWN_VERSION, NodeVersion
 from hierfl.tls.identity import NodeIdentity, ParentCredentials
 
 log = logging.getLogger(__name__)
@@ -114,7 +115,7 @@ class RendezvousServer:
                 await AdmissionRefused("the rendezvous is closed", pb.Goodbye.BUSY).abort_call(
                     context
                 )
-            return make_entry_reply(entry, self._config, name)
+            return make_entry_reply(self._config, name)
         finally:
             # A child that leaves before the configuration is published may register again.
             if self._config is None:
@@ -146,11 +147,17 @@ def register_at_parent(
     """
     deadline = time.monotonic() + timeout
     patience = min(timeout, connect_timeout)
+    request = pb.Entry(protocol=OWN_VERSION.protocol, release=OWN_VERSION.release)
+    request.MergeFrom(entry)
 
     def enter(channel: grpc.Channel) -> pb.Place:
         seconds = max(0.1, deadline - time.monotonic())
-        reply = b"".join(call_paced(channel, ENTER_METHOD, entry.SerializeToString(), seconds))
-        return parse_protobuf(pb.Place, reply, "a configuration")
+        reply = b"".join(call_paced(channel, ENTER_METHOD, request.SerializeToString(), seconds))
+        place = parse_protobuf(pb.Place, reply, "a configuration")
+        version = NodeVersion(place.protocol, place.release)
+        if version.protocol != OWN_VERSION.protocol:
+            raise ParentVersionError(address, version, entry.name)
+        return place
 
     connector = ParentConnector(
         address, entry.name, patience=patience, credentials=credentials, proxy=proxy

@@ -86,7 +86,6 @@ class ChildRecord:
             more than one, its app must recognize repeated messages: only one reply is cached.
         message_received_at: when the child's last Flower message arrived, on the monotonic clock.
         streamed: the id of the process that opened the latest stream; None before the first stream.
-        revision: the child's protocol revision, see `frames.PROTOCOL_REVISION`.
         may_vote: `Hello.may_vote` of the latest stream; True before the first.
         member: the child's state in the parent's `ParentMembership`; read-only.
         place: the child's progress in the current round.
@@ -122,7 +121,6 @@ class ChildRecord:
     max_in_flight: int = 1
     message_received_at: float = 0.0
     streamed: str | None = None
-    revision: int = frames.PROTOCOL_REVISION
     may_vote: bool = True
     _messages: deque[tuple[str, WireFrame]] = field(default_factory=deque)
     _sent_at: deque[float] = field(default_factory=deque)  # of those that are in flight
@@ -211,7 +209,7 @@ class ChildRecord:
             keep: seconds for which the name stays reserved, so that the process can connect again.
         """
         self.calls -= 1
-        if self.process:  # earlier releases send no process id, so cannot be recognized
+        if self.process:  # a caller without a process id cannot be recognized again
             self.kept_until = time.monotonic() + keep
 
     def refuse(self, reason: str) -> None:
@@ -574,16 +572,10 @@ class ChildRoster:
         is_needed = others < (self.least or self.quorum)
         return ExclusionLevel.RESTART if self._allows_restarts and is_needed else ExclusionLevel.RUN
 
-    def readmit(self, name: str, revision: int = frames.PROTOCOL_REVISION) -> None:
-        """Note that a child has connected, which ends its suspension.
-
-        Args:
-            name: the child.
-            revision: the child's protocol revision, see `frames.PROTOCOL_REVISION`.
-        """
+    def readmit(self, name: str) -> None:
+        """Note that a child has connected, which ends its suspension."""
         with self._lock:
             self[name].exclusion = None
-            self[name].revision = revision
         self.handle(events.ChildConnected(name))
 
     def status(self, name: str) -> tuple[str, str]:

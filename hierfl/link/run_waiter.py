@@ -236,7 +236,7 @@ class RunWaiter:
             if may_hang_up and self._nat.prefers_hanging_up(seconds_left):
                 if absence := self._ask_to_hang_up(channel):
                     return absence
-                may_hang_up = False  # a parent up to 0.5.0 would count this node as lost
+                may_hang_up = False  # the parent keeps no place, and would count this node as lost
             # One interval later, so that the parent never sees this node without an open call.
             if replaced_call is not None:
                 replaced_call.cancel()

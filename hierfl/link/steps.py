@@ -209,8 +209,7 @@ class StepExchange:
         """
         self._round = round_
         self._attempt += 1
-        # A round that was written for an earlier release may lack the attribute.
-        self._counts_late_ballots = getattr(round_, "counts_late_ballots", False)
+        self._counts_late_ballots = round_.counts_late_ballots
         self._timeout = self._late_timeout = timeout
         if self._roster.membership.policy.waits_for_slow_devices:
             self._pace.grace_s = math.inf

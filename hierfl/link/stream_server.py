@@ -17,7 +17,6 @@ from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission import REFUSAL_DELAY_S, AdmissionPolicy, AdmissionRefused, CallContext
 from hierfl.link.connections import (
-    SHARED_CALL_METADATA,
     SINGLE_STREAM_NUMBER,
     SMALL_BUNDLE_BYTES,
     make_stream_statement,
@@ -26,11 +25,17 @@ from hierfl.link.connections import (
 from hierfl.link.frame_writer import FrameWriter, parse_bundle
 from hierfl.link.frames import FrameOutbox, FrameReader, WireFrame
 from hierfl.link.network_meter import DOWN, UP, ConnectionMeter
-from hierfl.link.paced_calls import PACED_METADATA, STREAM_ERRORS, PacedStream
+from hierfl.link.paced_calls import STREAM_ERRORS, PacedStream
 from hierfl.link.pieces import MessageTooLong
 from hierfl.link.roster import ChildRecord
 from hierfl.tls.identity import get_peer_name
 from hierfl.tls.signing import NodeSigner
+
+SHARED_CALL_METADATA = ("hierfl-shared", "yes")
+"""The gRPC metadata with which a parent confirms a call that several streams share.
+
+A child of another version may hold back its hellos until then, and so never learn of its refusal.
+"""
 
 FLUSH_TIMEOUT_S = 1.0
 """Seconds that a peer has to read the last messages of a connection."""
@@ -108,18 +113,12 @@ class StreamServer:
 
     async def serve(self) -> None:
         """Serve the children until none is left, or the connection ends, breaks or is misused."""
-        is_paced = PACED_METADATA in tuple(self._context.invocation_metadata() or ())
-        confirmations = []  # they tell the child which of its requests this parent supports
         if self._shared:
-            confirmations.append(SHARED_CALL_METADATA)
-        if is_paced:
-            confirmations.append(PACED_METADATA)
-        if confirmations:
-            await self._context.send_initial_metadata(tuple(confirmations))
-        paced = PacedStream(self._write, self._limit, is_paced)
+            await self._context.send_initial_metadata((SHARED_CALL_METADATA,))
+        paced = PacedStream(self._write, self._limit)
         writing = asyncio.create_task(write_until_closed(self.writer, paced.write))
         tasks = [writing, asyncio.create_task(self._read(paced))]
-        if is_paced and self._admission.idle_heartbeat and isinstance(self._handler, StreamHandler):
+        if self._admission.idle_heartbeat and isinstance(self._handler, StreamHandler):
             # This run shares its port with unchanged Flower clients, so gRPC's pings are rare.
             probing = paced.probe_peer(self._admission.heartbeat, self._are_children_idle)
             tasks.append(asyncio.create_task(probing))

@@ -21,7 +21,7 @@ def infer_best_round(
     """Return the round whose base a node must have, or else fetch the run's model from its parent.
 
     An edge or a region announces the result to its children. So no node below one that has missed
-    the end takes an intermediate model for the final one, not even a node of an earlier release.
+    the end takes an intermediate model for the final one.
 
     Args:
         config: the configuration.
@@ -34,7 +34,7 @@ def infer_best_round(
     Returns:
         A round of the parent. This round lies after the final base if only the cloud can know the
         model. 0: the node's last base, since the run may have stopped early at a parent that names
-        no round (one with `overlap`, or of a release before 0.3.0).
+        no round (one with `overlap`).
     """
     if announced:
         return announced

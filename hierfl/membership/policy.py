@@ -42,7 +42,6 @@ class MembershipPolicy:
         deadlines: the time limits.
         min_voters: at an edge whose resting devices count for `least`, the fewest answers with
             which a step goes on without lost voters; None: only the quorum applies.
-        has_secure_sums: whether children must not send a single device's metrics.
         waits_for_slow_devices: at an edge, whether each deadline is `quorum.step_timeout`.
     """
 
@@ -59,7 +58,6 @@ class MembershipPolicy:
     needs: Mapping[str, tuple[Sequence[str], int]] = field(default_factory=dict)
     deadlines: ParentDeadlines = field(default_factory=ParentDeadlines)
     min_voters: int | None = None
-    has_secure_sums: bool = False
     waits_for_slow_devices: bool = False
 
     @classmethod
@@ -91,7 +89,6 @@ class MembershipPolicy:
             },
             deadlines=ParentDeadlines.from_config(config, parent, is_launched),
             min_voters=min_voters,
-            has_secure_sums=config.is_masked,
             waits_for_slow_devices=bool(config.quorum.wait_for_slow_devices) and is_edge,
         )
 

@@ -36,7 +36,7 @@ Float64 = npt.NDArray[np.float64]
 MAX_EVALUATION_BYTES = 1 << 20
 
 _WORST_KEY = "\0worst"  # cannot be the name of a metric
-_BASELINE_KEY = "baseline"  # in the metadata, which nodes of earlier releases ignore
+_BASELINE_KEY = "baseline"  # in the metadata
 _SPLIT_KEY = "split"  # likewise
 
 
@@ -99,7 +99,7 @@ class EvaluationSums:
         split = {
             kind: int(min(count[0], MAX_COUNT))
             for kind, count in _read_metadata_sums(data, _SPLIT_KEY).items()
-            if kind in GROUP_KIND_PHRASES  # a later release may have more
+            if kind in GROUP_KIND_PHRASES  # a peer may have sent any text
         }
         return cls(sums, float(worst), _read_metadata_sums(data, _BASELINE_KEY), split)
 

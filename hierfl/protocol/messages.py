@@ -31,8 +31,8 @@ class Base:
     Devices build the first base themselves, and are sent its hash. The base after the last round
     has the round number rounds + 1.
 
-    A region can set both `change` and `model`, for nodes of revision 6. They treat the message as a
-    change, which keeps their algorithm state in step, and then take `model` for the rounded result.
+    A region can set both `change` and `model`. Its children treat the message as a change, which
+    keeps their algorithm state in step, and then take `model` for the rounded result.
 
     Attributes:
         lr: the round's learning rate, as the bits of a float32.
@@ -43,14 +43,11 @@ class Base:
         edges: the algorithm's payload for edges only; if `is_whole`, `Algorithm.all_for_edges`.
         rests: whether the device is not sampled for the round.
         evaluate: whether devices evaluate the base on their test data.
-        first: the `hash_model` of the base, for a device that may have built this model. Only nodes
-            of revision 2 of the protocol know this field.
+        first: the `hash_model` of the base, for a device that may have built this model.
         best: the round whose base was the best model so far; 0: unknown. Nodes keep that model.
-            Only nodes of revision 3 know this field.
         steps: with `round_time`, the steps that the edge has taken in the last round; 0: unknown.
         references: with `evaluate`, for edges, regions and devices that can move: the earlier
-            rounds with whose evaluations this one is compared, and then this round. Only nodes of
-            revision 5 know this field.
+            rounds with whose evaluations this one is compared, and then this round.
         placement: with `failover` or `mobility`, `DevicePlacement.to_text` of the round.
         selected: with `algorithm.selection`, for devices: `encode_positions` of those selected.
     """
@@ -89,8 +86,7 @@ class BaseAck:
         evaluated: `EvaluationSums.to_bytes`, if it was requested and the node has test data.
         devices: from edges and regions, the number of devices below that have the base.
         privacy: `encode_history` of the noisy gradients that the device has released in all its
-            runs; from edges and regions, `bound_histories` of their children's. Only nodes of
-            revision 5 know this field.
+            runs; from edges and regions, `bound_histories` of their children's.
         evaluators: the number of devices that have evaluated the base. This field and the following
             ones answer `Base.references`; see `hierfl.rounds.evaluation_history`.
         group_id: a hash of the devices that have evaluated the base.
@@ -100,10 +96,9 @@ class BaseAck:
             that took part in both; empty if there are none.
         has_lost_state: whether the node lacks its state of the last round, which it could not
             repeat because devices have moved since.
-        warnings: all that devices have found out so far about state that nodes do not share. Only
-            nodes of revision 9 know this field.
+        warnings: all that devices have found out so far about state that nodes do not share.
         late_devices: from edges and regions, the number of devices below that are still connected,
-            but have not answered in time. Only nodes of revision 11 know this field and the next.
+            but have not answered in time.
         device_samples: from edges and regions, `encode_samples` of the devices below.
     """
 
@@ -207,13 +202,10 @@ class Report:
         steps: with `round_time`, the number of steps; from a region, the mean of its children's.
         unfinished: with `failover`, the devices placed at an edge that have not finished the round.
         away: from a region, `DevicePlacement.to_text` of the devices that were at other edges.
-        absent: `encode_absent_nodes` of the sender's `Tree.names_below`. Only nodes of revision 5
-            know this field.
+        absent: `encode_absent_nodes` of the sender's `Tree.names_below`.
         quantities: `encode_quantities` of the numbers that the algorithm logs, as means over nodes.
-        control: from a region, its control variate; see `hierfl.algorithms.region_drift`. Only
-            nodes of revision 6 know this field.
-        turnout: with a quorum below 1, `encode_turnouts` of the devices below. Only nodes of
-            revision 11 know this field.
+        control: from a region, its control variate; see `hierfl.algorithms.region_drift`.
+        turnout: with a quorum below 1, `encode_turnouts` of the devices below.
     """
 
     report: bytes
@@ -268,7 +260,7 @@ SUM_TOPICS = ("evaluation", "adaptation")
 
 @dataclass(frozen=True)
 class SumRequest:
-    """Request to a device of revision 6, with `secure-sum`: send a key, or else masked values.
+    """Request to a device, with `secure-sum`: send a key, or else masked values.
 
     Attributes:
         topic: one of `SUM_TOPICS`.

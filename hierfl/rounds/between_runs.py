@@ -97,29 +97,11 @@ class WaitingNodes:
         return sum(request.rows for request in self.pause_server.get_waiting_children().values())
 
     def get_names(self) -> frozenset[str]:
-        """Return the names of the waiting nodes.
-
-        A child of an earlier release sends no names; its whole subtree counts as waiting.
-        """
+        """Return the names of the waiting nodes."""
         found = set[str]()
-        for child, request in self.pause_server.get_waiting_children().items():
-            found.update(request.nodes or self._iter_subtree(child))
+        for request in self.pause_server.get_waiting_children().values():
+            found.update(request.nodes)
         return frozenset(found & self._tree.roles.keys())
-
-    def find_unreported_nodes(self) -> set[str]:
-        """Return the waiting children that have sent no node names, and all nodes below them."""
-        requests = self.pause_server.get_waiting_children()
-        return {
-            name
-            for child in requests
-            if not requests[child].nodes
-            for name in self._iter_subtree(child)
-        }
-
-    def _iter_subtree(self, name: str) -> Iterator[str]:
-        yield name
-        for child in self._tree.children.get(name, ()):
-            yield from self._iter_subtree(child)
 
 
 @contextmanager

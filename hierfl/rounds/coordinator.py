@@ -16,7 +16,6 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import cache
-from itertools import chain
 
 import numpy as np
 from flwr.app import Message
@@ -24,13 +23,6 @@ from flwr.app import Message
 from hierfl.errors import PayloadError, RunFailed, TooFewMembers, sanitize_peer_message
 from hierfl.link.base_grid import BaseGrid
 from hierfl.link.child_state import ChildRoundState
-from hierfl.link.frames import (
-    REVISION_COMPARES_EVALUATIONS,
-    REVISION_FIRST_BY_HASH,
-    REVISION_KEEPS_BEST,
-    REVISION_LINKS_REGIONS,
-    REVISION_MASKS_SUMMARIES,
-)
 from hierfl.link.traffic import FaultCounts
 from hierfl.membership import events
 from hierfl.membership.pacing import ExchangePace, RoundPaces
@@ -269,9 +261,6 @@ class RoundCoordinator:
         reason = hint = None
         child = self.grid.roster.of(node_id)
         if reply.has_error():
-            if child.member.in_round and child.revision < self.get_child_state(node_id).revision:
-                # The base was built before the child connected, for a newer protocol revision.
-                return self.make_base_messages([node_id])
             reason = str(reply.error.reason)
         else:
             try:
@@ -385,19 +374,14 @@ class RoundCoordinator:
         """Return messages with the base model for some children: a change, a hash or all of it."""
         if self.base.change:
             return self._address_base(node_ids, self.base)
-        builders: list[int] = []
-        others: list[int] = []
-        for node_id in node_ids:
-            (builders if self._can_build_base(node_id) else others).append(node_id)
-        for node_id in builders:
+        receivers = [*node_ids]
+        if not receivers:  # the whole base would be encoded in vain
+            return iter(())
+        if not (self.children_build_model and self.round == 1):
+            return self._address_base(receivers, self.make_whole_base())
+        for node_id in receivers:
             self.get_child_state(node_id).by_hash = True
-        first = self._address_base(builders, replace(self.base, first=self.hash))
-        return chain(first, self._address_base(others, self.make_whole_base()) if others else ())
-
-    def _can_build_base(self, node_id: int) -> bool:
-        """Return whether a child builds this base itself, and can be sent its hash."""
-        revision = self.grid.roster.of(node_id).revision
-        return self.children_build_model and self.round == 1 and revision >= REVISION_FIRST_BY_HASH
+        return self._address_base(receivers, replace(self.base, first=self.hash))
 
     def reset_stuck(self) -> Iterator[Message]:
         """Return messages with the whole model for `stuck_children`, and empty that list.
@@ -438,24 +422,10 @@ class RoundCoordinator:
 
     def _address_base(self, node_ids: Iterable[int], base: Base) -> Iterator[Message]:
         @cache  # children with equal contents share one
-        def content(rests: bool, revision: int) -> Base:
-            has_both = base.change and base.model
-            return replace(
-                self.make_whole_base() if has_both and revision < REVISION_LINKS_REGIONS else base,
-                rests=rests,
-                best=base.best if revision >= REVISION_KEEPS_BEST else 0,
-                references=base.references if revision >= REVISION_COMPARES_EVALUATIONS else [],
-            )
+        def content(rests: bool) -> Base:
+            return replace(base, rests=rests)
 
-        contents = {}
-        for node_id in node_ids:
-            revision = self.grid.roster.of(node_id).revision
-            self.get_child_state(node_id).revision = revision
-            contents[node_id] = content(node_id in self.resting, revision)
-            # An edge of an earlier release would collect its devices' metrics without masks.
-            is_open = revision < REVISION_MASKS_SUMMARIES
-            if is_open and self.grid.roster.membership.policy.has_secure_sums:
-                contents[node_id] = replace(contents[node_id], evaluate=False)
+        contents = {node_id: content(node_id in self.resting) for node_id in node_ids}
         return make_request_messages(contents, self.round)
 
     def charge_recovery(self, node_id: int, size: int = 0, recoveries: int = 0) -> None:

@@ -15,7 +15,6 @@ from dataclasses import dataclass, field, replace
 
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import RunCheckpoints
-from hierfl.config import Config
 from hierfl.config.environment import EnvironmentFingerprint, suggest_difference_fix
 from hierfl.datastats.data_warnings import DataFindings
 from hierfl.datastats.facts import (
@@ -32,7 +31,6 @@ from hierfl.link import link_pb2 as pb
 from hierfl.link.channel_options import MAX_CALL_BYTES
 from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.enrolment_client import EnrolmentClient
-from hierfl.link.frames import REVISION_MASKS_SUMMARIES
 from hierfl.membership import events
 from hierfl.membership.parent import ParentMembership, ParentPhase
 from hierfl.rounds.attendance import AttendancePolicy
@@ -226,7 +224,6 @@ def sum_masked_statistics(
     enrolment.statistics_due_at = dict.fromkeys(names, time.time() + timeout)
     voters = positions_to_bitmap([cluster.index(name) for name in names])
     sum_request = pb.Sum()
-    cluster_facts = merged
     while True:
         seconds = max(0.0, deadline - time.monotonic())
         if not enrolment.wait_until(lambda there: there.keys() >= facts.keys(), seconds):
@@ -240,34 +237,15 @@ def sum_masked_statistics(
         if sum_request.id and all(requests[name].sum == sum_request.id for name in names):
             break
         keys = [requests[name].key for name in names]
-        # Devices of earlier releases have sent their time steps openly, and cannot mask them.
-        masks_steps = all(
-            requests[name].hello.revision >= REVISION_MASKS_SUMMARIES for name in names
-        )
-        cluster_facts = merged if masks_steps else replace(merged, profile=None)
-        form = cluster_facts.to_bytes(with_profile=True)
+        form = merged.to_bytes()
         sum_request = pb.Sum(id=os.urandom(16), voters=voters, keys=keys, facts=form)
         enrolment.request_masked_statistics(names, sum_request)
     enrolment.statistics_due_at = {}
-    total = MaskedSum(0, 0, len(encode_statistics(cluster_facts, cluster_facts)))
+    total = MaskedSum(0, 0, len(encode_statistics(merged, merged)))
     for name in names:
         total.add(requests[name].figures)
-    summed = decode_statistics(cluster_facts, total.get_sums()[1], len(names))
+    summed = decode_statistics(merged, total.get_sums()[1], len(names))
     return replace(summed, profile=summed.profile or merged.profile)
-
-
-def describe_unmaskable_metrics(config: Config, enrolment: EnrolmentServer) -> list[str]:
-    """Return a warning if children of an earlier release send no metrics under `secure-sum`."""
-    requests = enrolment.get_requests()
-    names = sorted(
-        name for name in requests if requests[name].hello.revision < REVISION_MASKS_SUMMARIES
-    )
-    if not (names and config.is_masked and config.devices_evaluate):
-        return []
-    return [
-        f"no metrics come from {join_names(names)}: hierfl before 0.4.0 cannot mask them, and a "
-        f"secure sum needs those of {MIN_MASKED_BALLOTS} devices of an edge; upgrade hierfl there"
-    ]
 
 
 def publish_facts(enrolment: EnrolmentServer, merged: Facts) -> None:
@@ -278,15 +256,16 @@ def publish_facts(enrolment: EnrolmentServer, merged: Facts) -> None:
         remedy = "restore the data with which the run began, or begin a new run with start_from"
         return difference and f"{difference}; {remedy}"
 
-    enrolment.publish_summary(merged.to_bytes(), explain_refusal, encode_full_facts(merged))
+    enrolment.publish_summary(encode_facts(merged), explain_refusal)
 
 
-def encode_full_facts(facts: Facts) -> bytes:
-    """Return a summary with its profile; b"" if it has none, or is too long to be sent twice."""
-    if facts.numbering is not None:  # unlike the profile, it decides what the model learns
-        return facts.to_bytes(with_profile=True)
-    data = b"" if facts.profile is None else facts.to_bytes(with_profile=True)
-    return data if len(data) <= MAX_CALL_BYTES // 16 else b""
+def encode_facts(facts: Facts) -> bytes:
+    """Return a summary as it is sent in the enrolment: with its profile, unless it is very long."""
+    data = facts.to_bytes()
+    if len(data) <= MAX_CALL_BYTES // 16:
+        return data
+    # The profile serves only for warnings, and must not push the summary over the link's limit.
+    return replace(facts, profile=None).to_bytes()
 
 
 def enrol_with_facts(
@@ -310,10 +289,9 @@ def enrol_with_facts(
         PayloadError: if the parent's reply is malformed.
     """
     reply = client.enrol(
-        own_facts.to_bytes(),
+        encode_facts(own_facts),
         remarks=remarks,
         marks=marks,
-        full_facts=encode_full_facts(own_facts),
         class_shares=class_shares,
     )
     merged = Facts.from_bytes(reply)
@@ -359,18 +337,20 @@ def save_global_facts(
     Raises:
         CheckpointError: if the file cannot be written.
     """
-    values = {"data": facts.to_bytes(with_profile=True).decode()}
+    values = {"data": facts.to_bytes().decode()}
     if findings is not None:
         values["findings"] = json.dumps(vars(findings))
     files.write(Checkpoint(run, 1, {}, values))
 
 
 def load_data_findings(files: RunCheckpoints) -> DataFindings:
-    """Return the findings that `save_global_facts` has stored; releases up to 0.9.0 have none."""
+    """Return the findings that `save_global_facts` has stored, which may be none."""
     text = files.restore_last(lambda kept: str(kept.values.get("findings", "{}")))
     return DataFindings(**json.loads(text or "{}"))
 
 
 def load_global_facts(files: RunCheckpoints) -> Facts | None:
     """Return the summary of all nodes' data that `save_global_facts` has stored, or None."""
-    return files.restore_last(lambda kept: Facts.from_bytes(kept.get_value("data", str).encode()))
+    return files.restore_last(
+        lambda kept: Facts.from_bytes(kept.get_value("data", str).encode(), is_stored=True)
+    )

@@ -80,7 +80,7 @@ class GroupEvaluation:
             round_: CommonSums(new, earlier, round_ in ack.joined)
             for round_, new, earlier in zip(ack.compared, sums[::2], sums[1::2], strict=True)
         }
-        # Edges of earlier releases report only how many of their devices have the base.
+        # A device leaves `evaluators` empty, and counts as one of `devices`.
         devices = min(ack.evaluators or ack.devices, max_devices)
         total = EvaluationSums.from_bytes(ack.evaluated)
         group_id = ack.group_id or _hash_child(name, ack.devices, float(total.sums["examples"]))
@@ -230,6 +230,6 @@ def _add_sums(evaluations: Mapping[str, EvaluationSums]) -> EvaluationSums | Non
 
 
 def _hash_child(name: str, devices: int, samples: float) -> int:
-    """Return the group id of a child that sends none: a device, or a node of an earlier release."""
+    """Return the group id of a child that sends none, such as a device."""
     digest = hashlib.sha256(repr((name, devices, samples)).encode()).digest()
     return int.from_bytes(digest, "big") % _GROUP_ID_MODULUS

@@ -24,12 +24,6 @@ from hierfl.algorithms.schedule import decode_learning_rate
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore, RunCheckpoints
 from hierfl.errors import CheckpointError, TooFewMembers
-from hierfl.link.frames import (
-    PROTOCOL_REVISION,
-    REVISION_ACCEPTS_PRIVACY,
-    REVISION_ACCEPTS_WARNINGS,
-    REVISION_REPORTS_SHARES,
-)
 from hierfl.numerics.layout import Layout
 from hierfl.protocol.messages import (
     AbsenceReply,
@@ -107,13 +101,11 @@ class RoundFollower(ABC):
         start: the start of the round whose base the node has, as the key of random draws; round 0
             before the first base.
         run_id: the run's identifier; "" without checkpoints.
-        parent_revision: the parent's revision of the protocol.
     """
 
     def __init__(self, start: Step, rounds: int, store: CheckpointStore | None) -> None:
         self.start = start
         self.run_id = ""
-        self.parent_revision = PROTOCOL_REVISION
         self._total_rounds = rounds
         self._store = store
         self._checkpoints: RunCheckpoints | None = None
@@ -232,17 +224,7 @@ class RoundFollower(ABC):
             return reply
         if has_lost_state:
             reply = replace(reply, has_lost_state=True)
-        return self._drop_unknown_fields(reply)
-
-    def _drop_unknown_fields(self, ack: BaseAck) -> BaseAck:
-        """Return a reply without the fields that a parent of an earlier release would refuse."""
-        if self.parent_revision < REVISION_REPORTS_SHARES:
-            ack = replace(ack, late_devices=0, device_samples="")
-        if self.parent_revision < REVISION_ACCEPTS_WARNINGS:
-            ack = replace(ack, warnings=[])
-        if self.parent_revision < REVISION_ACCEPTS_PRIVACY:
-            ack = replace(ack, privacy=[])
-        return ack
+        return reply
 
     def _is_other_model(self, base: Base) -> bool:
         """Return whether a repeated base has a whole model that differs from the node's.

@@ -12,6 +12,7 @@ import json
 import logging
 import time
 from contextlib import suppress
+from dataclasses import replace
 
 from hierfl.config import Config
 from hierfl.config.reach import EdgeReach
@@ -45,7 +46,7 @@ def encode_guest_summaries(config: Config, enrolment: EnrolmentServer) -> bytes:
         merged = merge_facts(group)
         if config.is_masked:  # a device masks its statistics only for its own edge
             merged = merged.without_samples()
-        groups[edge] = ([*group], merged.to_bytes(with_numbering=True).decode())
+        groups[edge] = ([*group], replace(merged, profile=None).to_bytes().decode())
     return _PREFIX + json.dumps(groups).encode()
 
 
@@ -88,7 +89,7 @@ class GuestSummaries:
             covered, facts = self._collect_groups(edge)
             if facts and (is_settled or covered >= {*devices} - self._tree.later):
                 group = find_largest_compatible_group(facts, None)
-                summaries[edge] = merge_facts(group).to_bytes(with_numbering=True)
+                summaries[edge] = replace(merge_facts(group), profile=None).to_bytes()
         return summaries
 
     def _collect_groups(self, edge: str) -> tuple[set[str], dict[str, Facts]]:

@@ -14,7 +14,7 @@ import grpc
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.config import Config
 from hierfl.config.digest import shared_config_values
-from hierfl.errors import HierflError, ParentUnreachable
+from hierfl.errors import HierflError, ParentUnreachable, PeerRefused
 from hierfl.file_names import RunFiles
 from hierfl.link.connector import ParentBusy, ParentConnector, RetryPolicy
 from hierfl.link.options import ChildOptions
@@ -79,7 +79,10 @@ def offers_other_model(parent: ChildOptions, node: RoundFollower) -> bool:
     """Return whether a node has the final base of its run, but its parent offers another model."""
     if sha256 := node.hash_final_base():
         connector = ParentConnector(**parent)
-        with suppress(ParentBusy, grpc.RpcError), connector.create_channel() as channel:
+        with (
+            suppress(ParentBusy, PeerRefused, grpc.RpcError),
+            connector.create_channel() as channel,
+        ):
             return next(download_model_parts(connector, channel, sha256), None) is not None
     return False
 

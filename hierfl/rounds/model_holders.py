@@ -40,7 +40,7 @@ def describe_held_model(config: Config, name: str, folder: Path) -> dict[str, st
 def read_descent(common: str) -> Descent | None:
     """Return the earlier models on which a run builds, from its `Welcome.common`.
 
-    The result is None without `repeat`, or if the parent has release 0.10.0 or an earlier one.
+    The result is None without `repeat`.
     """
     return Descent.from_json(EnvironmentFingerprint.from_text(common).descent or None)
 
@@ -68,7 +68,7 @@ def collect_model_holders(config: Config, children: Iterable[ChildRecord]) -> di
 def check_start_model(config: Config, out: Path, children: Iterable[ChildRecord]) -> str:
     """Return a warning if the first repeated run, in `out`, ignores a node's model; else "".
 
-    Models of single runs, or of releases before 0.5.0, cause only the warning. Only nodes that are
+    A model that is not marked as one of repeated runs causes only the warning. Only nodes that are
     present at the start are checked, and with a shared data set only the cloud's children.
 
     Raises:

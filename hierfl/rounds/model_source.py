@@ -11,7 +11,6 @@ from enum import Enum, auto
 from hierfl.config import Config
 from hierfl.config.digest import ConfigDigest
 from hierfl.link.base_grid import BaseGrid
-from hierfl.link.frames import REVISION_FETCHES_MODEL
 
 
 class ModelSource(Enum):
@@ -48,7 +47,5 @@ def list_fetching_edges(config: Config, grid: BaseGrid, source: ModelSource) -> 
     return [
         name
         for node_id, name in grid.names.items()
-        if name in config.tree.children
-        and grid.is_attached(node_id)
-        and grid.roster[name].revision >= REVISION_FETCHES_MODEL
+        if name in config.tree.children and grid.is_attached(node_id)
     ]

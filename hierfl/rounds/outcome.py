@@ -143,7 +143,7 @@ class ModelKeeper:
         known = _read_intact_hash(self._download)
         if not known:
             shutil.rmtree(self._download, ignore_errors=True)
-            # Up to 0.4.0, a device installed its edge's model as it was.
+            # A model with the pooled scaling is not the device's own yet, so it is fetched again.
             if not (self._make_own and has_pooled_scaling(self._folder)):
                 known = _read_intact_hash(find_common_model(self._folder))
         if download_parent_model(self._config, parent, self._download, 0.0, known) is None:

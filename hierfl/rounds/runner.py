@@ -365,10 +365,9 @@ class RoundRunner:
                 return merge_models(self.round_start)
             edges = sum(report.weight for child, report in reports.items() if child not in uplinks)
             controls = [
-                (report.weight, control)
+                (report.weight, children.reports[child].control)
                 for child, report in reports.items()
-                # Regions of earlier releases send none.
-                if child in uplinks and (control := children.reports[child].control)
+                if child in uplinks
             ]
             total = edges + sum(weight for weight, _ in controls) or 1.0
             # Decode first: a malformed report must leave the state unchanged.

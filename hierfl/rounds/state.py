@@ -66,12 +66,7 @@ class RoundResult:
 
     def to_json(self) -> dict[str, JsonValue]:
         """Return the result as a dictionary of JSON types."""
-        values = {**asdict(self), "traffic": [*self.traffic.to_list()]}
-        # Earlier releases do not know these keys.
-        for key in ("steps", "absent", "away", "quantities", "strategy_metrics"):
-            if not values[key]:
-                del values[key]
-        return values
+        return {**asdict(self), "traffic": [*self.traffic.to_list()]}
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> RoundResult:

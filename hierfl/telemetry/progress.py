@@ -30,11 +30,7 @@ MAX_TIMESTAMP_S = 1e11
 COSTS_STALE_AFTER_S = 15.0
 """Seconds after which a node's last resource metrics count as outdated."""
 
-FORMER_STATES = {"away": "late"}
-"""Maps the state names that nodes of 0.1.0 report to the current names."""
-
 SecondsField = Annotated[NonNegativeNumber, Field(lt=MAX_TIMESTAMP_S)]
-StateField = Annotated[StrictText, AfterValidator(lambda state: FORMER_STATES.get(state, state))]
 ReasonField = Annotated[StrictText, AfterValidator(sanitize_peer_message)]
 TierTrafficField = Annotated[
     TupleOf[JsonCount], AfterValidator(lambda n: tuple(TierTraffic.from_list(n).to_list()))
@@ -86,7 +82,7 @@ class DeviceStates:
         states: the fields of `hierfl.telemetry.presence.ChildPresence` for each such device.
     """
 
-    states: TupleOf[tuple[StrictText, StateField, SecondsField, ReasonField]]
+    states: TupleOf[tuple[StrictText, StrictText, SecondsField, ReasonField]]
 
 
 @dataclass(frozen=True)
@@ -111,13 +107,13 @@ class LinkTraffic:
 
     Attributes:
         traffic: `TierTraffic.to_list`.
-        float32: the traffic if all numbers had been sent as float32; empty from edges of 0.1.0.
-        faults: `FaultCounts.to_list`; empty from edges of 0.1.0.
+        float32: the traffic if all numbers had been sent as float32.
+        faults: `FaultCounts.to_list`.
     """
 
     traffic: TierTrafficField
-    float32: TierTrafficField = ()
-    faults: Annotated[FaultCountsField, Field(validate_default=True)] = ()
+    float32: TierTrafficField
+    faults: FaultCountsField
 
 
 @dataclass(frozen=True)
@@ -182,7 +178,7 @@ COST_METRIC_TYPES: dict[str, Any] = {metric.key: metric.value_type for metric in
 
 
 def filter_valid_metrics(values: object) -> NodeCostMetrics:
-    """Return the per-node metrics that this release knows and whose values are valid.
+    """Return the per-node metrics that are known and whose values are valid.
 
     >>> filter_valid_metrics({"cpu": 0.5, "watts": "many", "lumen": 3})
     {'cpu': 0.5}
@@ -234,11 +230,10 @@ class ForwardedProgress:
 
 ProgressMessage: TypeAlias = NodeProgress | ForwardedProgress
 
-# Messages have no type tag: the set of keys identifies the class. Edges of 0.1.0 send `LinkTraffic`
-# with only one key.
+# Messages have no type tag: the set of keys identifies the class.
 _CLASS_BY_FIELDS: dict[frozenset[str], type[NodeProgress]] = {
     frozenset(spec.name for spec in fields(kind)): kind for kind in get_args(NodeProgress)
-} | {frozenset(("traffic",)): LinkTraffic}
+}
 
 
 def encode_progress_json(progress: ProgressMessage) -> bytes:

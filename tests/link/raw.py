@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -18,8 +19,13 @@ from hierfl.config.addresses import split_address
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.bind import add_rpc_handler, bind_server
+from hierfl.link.pieces import IS_LAST, MARK, RECEIPT, MessagePacer
+from hierfl.link.versions import PROTOCOL_VERSION
 from hierfl.tls.identity import ParentCredentials, open_channel
 from tests.link.trees import LIMIT_S
+
+EMPTY_MESSAGE = MARK + bytes([IS_LAST])
+"""How no bytes are sent after a hello, since an empty gRPC message is a receipt."""
 
 
 class RawChild:
@@ -29,19 +35,30 @@ class RawChild:
         self, address: str, *first: bytes, credentials: ParentCredentials | None = None
     ) -> None:
         self._outbox: SimpleQueue[bytes | None] = SimpleQueue()
+        self._pacer = MessagePacer(sys.maxsize)
         options = [("grpc.use_local_subchannel_pool", 1)]
         self._channel = open_channel(address, options, credentials, grpc)
         attach = self._channel.stream_stream(frames.ATTACH_METHOD)
         self._call: Any = attach(iter(self._outbox.get, None), timeout=LIMIT_S)
         for data in first:
-            self.send(data)
+            self._outbox.put(data)
 
     def send(self, data: bytes) -> None:
-        self._outbox.put(data)
+        self._outbox.put(data or EMPTY_MESSAGE)
 
     def read(self) -> pb.Frame:
         """Return the next frame; grpc.RpcError if the stream broke, StopIteration at its end."""
-        return frames.parse_frame(next(self._call))
+        return frames.parse_frame(self.read_message())
+
+    def read_message(self) -> bytes:
+        """Return the next message, put together from its pieces, whose receipts are sent."""
+        message = None
+        while message is None:
+            message = self._pacer.feed(next(self._call))
+            while self._pacer.owed_receipts:
+                self._pacer.owed_receipts -= 1
+                self._outbox.put(RECEIPT)
+        return message
 
     def welcomed(self) -> pb.Welcome:
         """Return the welcome that must come now."""
@@ -73,7 +90,7 @@ class RawChild:
 
 def hello(name: str, **changes: Any) -> bytes:
     """Return a hello, with some fields other than they should be."""
-    fields = {"name": name, "protocol": frames.PROTOCOL_VERSION, **changes}
+    fields = {"name": name, "protocol": PROTOCOL_VERSION, **changes}
     return pb.Frame(hello=pb.Hello(**fields)).SerializeToString()
 
 

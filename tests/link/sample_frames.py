@@ -104,12 +104,8 @@ MESSAGES = {
     "failure": make_message(metadata(True), error=Error(2, "ValueError: no such thing")),
     "stock": stock(),
 }
-HELLO = pb.Hello(
-    name="east-1", protocol=7, run="6f" * 16, model="0a" * 32, plan="0b" * 32, revision=11
-)
-WELCOME = pb.Welcome(
-    run="6f" * 16, node_id=2, model="0a" * 32, max_frame=4 * 98442 + 65536, revision=11
-)
+HELLO = pb.Hello(name="east-1", protocol=8, run="6f" * 16, model="0a" * 32, plan="0b" * 32)
+WELCOME = pb.Welcome(run="6f" * 16, node_id=2, model="0a" * 32, max_frame=4 * 98442 + 65536)
 GOODBYES = {
     "done": (pb.Goodbye.DONE, "the run is done"),
     "refused": (pb.Goodbye.REFUSED, "no child of this node is called 'x', only a"),
@@ -138,8 +134,16 @@ def bundle() -> bytes:
     return b"".join(writer._drain_queue())  # two bundles in a row are one with the parts of both
 
 
+def encode_hello_without_release() -> bytes:
+    """Return the frame of `HELLO`, whose bytes must not change with each release."""
+    data = frames.encode_hello(HELLO.name, run=HELLO.run, model=HELLO.model, plan=HELLO.plan)
+    frame = frames.parse_frame(data)
+    frame.hello.release = ""
+    return frame.SerializeToString()
+
+
 BYTES: dict[str, bytes] = {
-    "hello": frames.encode_hello(HELLO.name, run=HELLO.run, model=HELLO.model, plan=HELLO.plan),
+    "hello": encode_hello_without_release(),
     "welcome": frames.encode_welcome(
         run=WELCOME.run, node_id=2, model=WELCOME.model, max_frame=WELCOME.max_frame
     ),

@@ -14,6 +14,7 @@ from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission import REFUSAL_DELAY_S
 from hierfl.link.link_grid import LinkGrid
+from hierfl.link.versions import PROTOCOL_VERSION
 from tests.link.raw import RawChild, hello
 from tests.link.trees import (
     LIMIT_S,
@@ -41,7 +42,6 @@ def test_a_child_is_welcomed(grid: LinkGrid, address: str) -> None:
             node_id=2,
             model="model",
             max_frame=MAX_FRAME,
-            revision=frames.PROTOCOL_REVISION,
         )
         assert grid.missing() == ["a"] and grid.get_node_ids() == [2]
         assert grid.wait_for_children(0.01) == ["a"]
@@ -62,9 +62,6 @@ def test_a_child_with_other_code_is_refused(
     with RawChild(address, hello("a", common=same.to_text())) as child:
         assert EnvironmentFingerprint.from_text(child.welcomed().common) == cloud
     assert "a has torch 2.9.1 (the cloud 2.13.0)" in caplog.text
-    with RawChild(address, hello("b", model="model")) as child:
-        child.welcomed()
-    assert "b has an earlier release of hierfl, so its code and data cannot be" in caplog.text
 
 
 def test_presence_changes_are_reported() -> None:
@@ -76,14 +73,14 @@ def test_presence_changes_are_reported() -> None:
         assert seen.get(timeout=LIMIT_S) == ("a", False)
 
 
-OTHER = frames.PROTOCOL_VERSION + 1
+OTHER = PROTOCOL_VERSION + 1
 
 
 @pytest.mark.parametrize(
     ("first", "reason"),
     [
         (hello("a", protocol=OTHER), f"'a' uses version {OTHER} of the protocol"),
-        (hello("a", protocol=0), "'a' uses version 0 of the protocol"),
+        (hello("a", protocol=0), "'a' uses another version of the protocol"),
         (hello("a", model="another"), "a has another model"),
         (hello("a", plan="another"), "a has another configuration"),
         (hello("mallory"), "this node has no child with the name 'mallory'"),

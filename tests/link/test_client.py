@@ -34,7 +34,9 @@ from hierfl.link.connector import ParentBusy, ParentConnector, RetryPolicy
 from hierfl.link.failover_client import FailoverClient
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.loop import LinkLoop
-from tests.link.raw import RawParent
+from hierfl.link.versions import PROTOCOL_VERSION
+from hierfl.version import __version__
+from tests.link.raw import EMPTY_MESSAGE, RawParent
 from tests.link.trees import LIMIT_S, Leaf, echo_app, echoing, say
 from tests.support.machines.ports import reserve_address
 
@@ -68,10 +70,10 @@ def test_a_client_says_hello_first_and_knows_its_run_at_the_next() -> None:
         assert Leaf(client, "a").join() is None
     body = pb.Hello(
         name="a",
-        protocol=frames.PROTOCOL_VERSION,
+        protocol=PROTOCOL_VERSION,
         model="m",
         plan="p",
-        revision=frames.PROTOCOL_REVISION,
+        release=__version__,
         inflates=True,
         may_vote=True,
     )
@@ -135,7 +137,7 @@ def test_a_goodbye_is_read_although_a_late_ballot_cannot_be_written() -> None:
     ("frame", "message"),
     [
         (b"\xff\xff", "2 bytes that are not a frame"),
-        (b"", "a frame of an unknown kind"),
+        (EMPTY_MESSAGE, "a frame of an unknown kind"),
         (frames.encode_hello("a", run="", model="", plan=""), "a frame of the kind hello"),
         (frames.encode_progress(b""), "a frame of the kind progress"),
         (

@@ -91,18 +91,6 @@ def test_a_device_cannot_use_a_connection_under_the_name_of_another(
         assert "its name is 'b', but its certificate is for 'a'" in str(refused)
 
 
-def test_parents_of_the_first_release_get_a_stream_for_each_device(
-    loop: LinkLoop, channels: list[Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with LinkGrid("127.0.0.1:0", ["a", "b"]) as grid:
-        address = grid.open()
-        monkeypatch.setattr(frames, "ATTACH_ALL_METHOD", "/hierfl.link.v1.Link/Unknown")
-        leaves = devices(address, loop, {"a": None, "b": None})
-        assert not grid.wait_for_children(LIMIT_S)
-    assert [leaf.join() for leaf in leaves.values()] == [None, None]
-    assert len(channels) == 3
-
-
 def test_the_number_of_streams_is_limited(loop: LinkLoop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hierfl.link.stream_server.MAX_REFUSED_STREAMS", 100)
     # On a busy machine, the first refusals would be due before the last stream has been read.

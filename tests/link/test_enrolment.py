@@ -26,9 +26,9 @@ from hierfl.errors import (
 from hierfl.link import link_pb2 as pb
 from hierfl.link.enrolment import EMPTY_REPLY, ENROL_METHOD, EnrolmentServer
 from hierfl.link.enrolment_client import EnrolmentClient
-from hierfl.link.frames import PROTOCOL_VERSION
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.listener import ParentListener
+from hierfl.link.versions import PROTOCOL_VERSION
 from hierfl.rounds.attendance import AttendancePolicy
 from hierfl.rounds.enrolment import (
     EnrolmentCollector,
@@ -141,7 +141,7 @@ def test_a_child_with_other_code_is_refused_before_its_data_count(pool: ThreadPo
         )
         with pytest.raises(PeerRefused, match=r"load.py at pi-1 differs from the cloud's"):
             wrong.result(LIMIT_S)
-        for name in ("pi-2", "pi-3"):  # pi-3 has an earlier release
+        for name in ("pi-2", "pi-3"):  # pi-3 does not know its fingerprint
             common = new if name == "pi-2" else ""
             pool.submit(
                 enrol_with_facts, client(server.listener.address, name, common=common), FACTS[name]

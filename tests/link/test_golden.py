@@ -1,4 +1,4 @@
-"""The link's bytes, frozen: nodes of different versions must understand each other.
+"""The link's bytes, frozen: nodes with the same version of the protocol must understand each other.
 
 The files in tests/golden/link are made from fixed contents and metadata. After a deliberate change
 of the protocol (and of its number), run `python -m tests.link.test_golden` to write them anew.
@@ -19,6 +19,7 @@ from hierfl.link.flower_compat import (
     message_to_bytes,
 )
 from hierfl.link.frames import WireFrame
+from hierfl.link.versions import PROTOCOL_VERSION
 from hierfl.protocol.messages import (
     Base,
     from_record_dict,
@@ -53,7 +54,7 @@ def test_no_file_is_left_over() -> None:
 
 
 def test_the_protocol_s_number_goes_with_the_files() -> None:
-    assert HELLO.protocol == frames.PROTOCOL_VERSION
+    assert HELLO.protocol == PROTOCOL_VERSION
     assert frames.ATTACH_METHOD == "/hierfl.link.v1.Link/Attach"
 
 

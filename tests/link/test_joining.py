@@ -7,14 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
-from hierfl.config import load_config, make_config, read_config
+from hierfl.config import make_config
 from hierfl.deploy.doctor.tls import probe_parent
 from hierfl.errors import ConfigError, LinkError, PeerRefused
 from hierfl.link import link_pb2 as pb
-from hierfl.link.frames import PROTOCOL_REVISION
-from hierfl.link.joining import FreeNamePool, make_entry_reply
+from hierfl.link.joining import FreeNamePool
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.rendezvous import register_at_parent
 from hierfl.tls.authority import make_certificates
@@ -42,26 +40,10 @@ def east(folder: Path, **options: Any) -> LinkGrid:
 
 
 def enter(address: str, name: str, token: str = "", subtree: str = "") -> str:
-    entry = pb.Entry(name=name, token=token, subtree=subtree, revision=PROTOCOL_REVISION)
+    entry = pb.Entry(name=name, token=token, subtree=subtree)
     place = register_at_parent(address, entry, LIMIT_S, connect_timeout=1.0)
     assert place.config == "seed: 7"
     return place.name
-
-
-def test_a_device_is_given_the_configuration_in_the_format_of_its_release() -> None:
-    config = load_config(None)
-    given = make_entry_reply(
-        pb.Entry(name="pi-7", revision=PROTOCOL_REVISION), config.to_yaml(), "east-1"
-    )
-    assert given.name == "east-1" and read_config(given.config) == config
-    first = {"zeros": "plus", "largest_only": True}  # as the first release votes
-    algorithm = config.algorithm.model_copy(update=first)
-    data = config.data.model_copy(update={"constant": "exact"})  # and as it scales columns
-    quorum = config.quorum.model_copy(update={"wait_for_slow_edges": True})  # and as it waits
-    plus = config.model_copy(update={"algorithm": algorithm, "data": data, "quorum": quorum})
-    given = make_entry_reply(pb.Entry(name="pi-7"), config.to_yaml(), "east-1")
-    assert given.name == "east-1" and read_config(given.config) == plus
-    assert {"format", "release"}.isdisjoint(yaml.safe_load(given.config))
 
 
 def test_a_node_gets_the_same_name_again(tmp_path: Path) -> None:
@@ -160,7 +142,7 @@ def test_a_certificate_is_for_one_edge_and_one_name(tmp_path: Path) -> None:
         return NodeIdentity.from_folder(certs, name).make_parent_credentials("east")
 
     def enter(name: str, certificate: str) -> str:
-        entry = pb.Entry(name=name, revision=PROTOCOL_REVISION)
+        entry = pb.Entry(name=name)
         return register_at_parent(
             address, entry, LIMIT_S, shown(certificate), connect_timeout=1.0
         ).name

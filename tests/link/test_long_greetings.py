@@ -95,12 +95,12 @@ def test_a_difference_is_refused_by_name(
         serving.result(LIMIT_S)
 
 
-def test_a_hello_that_fits_is_what_earlier_releases_compare() -> None:
+def test_a_hello_that_fits_is_not_shortened() -> None:
     common = make_fingerprint(3000).to_text()
     assert frames.build_hello("pi", common=common, max_bytes=1 << 30).common == common
 
 
-def test_the_whole_hello_of_an_earlier_release_is_compared() -> None:
+def test_a_hello_that_is_not_shortened_is_compared() -> None:
     with LinkGrid("127.0.0.1:0", ["pi"]) as grid:
         address = grid.open(max_frame=MAX_FRAME, common=make_fingerprint(3000).to_text())
         other = make_fingerprint(3000, **{"Net.words.word7": "8"}).to_text()

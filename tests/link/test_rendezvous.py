@@ -8,7 +8,6 @@ import pytest
 
 from hierfl.errors import LinkError, PeerRefused, RunFailed
 from hierfl.link import link_pb2 as pb
-from hierfl.link.frames import PROTOCOL_REVISION
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.rendezvous import RendezvousServer, register_at_parent
 from tests.link.trees import LIMIT_S
@@ -17,7 +16,7 @@ TOKEN = "6f" * 16
 
 
 def entry(name: str, token: str = TOKEN, subtree: str = "") -> pb.Entry:
-    return pb.Entry(name=name, token=token, subtree=subtree, revision=PROTOCOL_REVISION)
+    return pb.Entry(name=name, token=token, subtree=subtree)
 
 
 def entering(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -124,12 +123,8 @@ def test_a_parent_that_is_started_by_hand_has_no_children_of_a_run(
 
 
 @pytest.mark.parametrize("door", DOORS)
-def test_fields_that_an_earlier_release_lacks_are_not_required(
-    door: Call, port: int, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_child_that_does_not_know_its_federation_is_admitted(door: Call, port: int) -> None:
     config = federation("hospital", port)
     child = make_child_options(config, "garden-0", None)
     child["federation"] = child["instance"] = ""
-    with caplog.at_level(logging.INFO):
-        door(config, child)
-    assert "'garden-0' has an earlier release, so its membership in hospital" in caplog.text
+    door(config, child)  # raises PeerRefused otherwise

@@ -145,14 +145,6 @@ def test_a_summary_and_a_model_each_take_three_heartbeats(short_delays, tmp_path
         assert wire.heard.count(b"PRI * HTTP/2.0") == 2
 
 
-def test_a_parent_without_paced_methods_is_called_in_the_plain_way(monkeypatch):
-    monkeypatch.setattr("hierfl.link.listener.PACED_SUFFIX", "Other")
-    listener = ParentListener("127.0.0.1:0", ["a"])
-    with EnrolmentServer(listener) as server:
-        server.publish_summary(PAYLOAD, lambda child, facts: "")
-        assert EnrolmentClient(listener.address, "a").enrol(PAYLOAD) == PAYLOAD
-
-
 def test_a_request_beyond_the_limit_is_refused_although_its_pieces_are_short():
     listener = ParentListener("127.0.0.1:0", ["a"])
     with EnrolmentServer(listener) as server:

@@ -38,6 +38,7 @@ class Poll:
     """
 
     patient = False
+    counts_late_ballots = False
 
     def __init__(self, steps: int, children: int) -> None:
         self.step = 1

@@ -37,6 +37,7 @@ class Round:
     """A round that counts ballots and decides nothing."""
 
     patient = False
+    counts_late_ballots = False
 
     def __init__(self, steps: int, voters: set[int]) -> None:
         self.steps, self.step = steps, 1

@@ -12,7 +12,6 @@ from contextlib import ExitStack
 import pytest
 
 from hierfl.runs.node_table import read_node_table
-from tests.released.history import unpack_release
 from tests.support.apps.flower_apps import OLDER, write_app
 from tests.support.apps.regression_app import write_regression_app
 from tests.support.apps.voting_app import APP, CLIENT_SCRIPT, SERVER_SCRIPT, STEPS, read_voters
@@ -168,15 +167,6 @@ def test_the_clients_of_a_script_vote(tmp_path, server, edge):
     for errors, code in run_scripts(tmp_path, server, edge):
         assert code == 0, errors
     assert [read_voters(tmp_path, "a", number) for number in (1, 2, 3)] == [["ab"] * STEPS] * 3
-
-
-@each_case
-def test_an_edge_of_an_earlier_release_is_refused(tmp_path, tmp_path_factory):
-    edge = [unpack_release("ce81d056", tmp_path_factory).python, "-m", "hierfl", "flower", "edge"]
-    for errors, code in run_scripts(
-        tmp_path, "hierfl.flower", edge, ENVIRONMENT | {"PYTHONPATH": ""}
-    ):
-        assert code == 1 and "releases up to 0.8.0 have none" in errors
 
 
 # -- faults in the middle of a vote ------------------------------------------------------------

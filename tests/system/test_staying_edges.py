@@ -9,7 +9,6 @@ import time
 
 import pytest
 
-from tests.released.history import unpack_release
 from tests.support.machines.links import HUB, HUB_HOST, LinkKind, LinkNetwork, needs_links
 from tests.support.waiting.events import LIMIT_S, wait_until
 
@@ -61,13 +60,13 @@ fl.client.start_client(server_address="127.0.0.1:8080", client=Client().to_clien
 class EdgeNetwork(LinkNetwork):
     """The server's machine and a site."""
 
-    def start_top(self, python=sys.executable):
+    def start_top(self):
         options = "--each-client --one-bit --ssl-certfile own.crt --ssl-keyfile own.key"
-        return self._start_edge(HUB, python, f"{HUB_HOST}:9000 --server 127.0.0.1:8080 {options}")
+        return self._start_edge(HUB, f"{HUB_HOST}:9000 --server 127.0.0.1:8080 {options}")
 
-    def start_site(self, python=sys.executable):
+    def start_site(self):
         options = f"127.0.0.1:8080 --server {HUB_HOST}:9000 --ssl-ca-certfile own.crt"
-        self._start_edge(SITE, python, options)
+        self._start_edge(SITE, options)
         self.wait_for_text(SITE, "clients can connect")
 
     def start_run(self):
@@ -86,10 +85,9 @@ class EdgeNetwork(LinkNetwork):
     def wait_for_text(self, log, text, count=1):
         wait_until(lambda: (self.folder / f"{log}.log").read_text().count(text) >= count)
 
-    def _start_edge(self, machine, python, options):
-        command = [python, *f"-m hierfl flower edge --stay --listen {options}".split()]
-        prefix = [] if python == sys.executable else ["env", "PYTHONPATH="]
-        return self.start(machine, machine, [*prefix, *command])
+    def _start_edge(self, machine, options):
+        command = [sys.executable, *f"-m hierfl flower edge --stay --listen {options}".split()]
+        return self.start(machine, machine, command)
 
 
 @pytest.fixture
@@ -99,11 +97,6 @@ def network(tmp_path):
     subprocess.run([*command.split(), *names], cwd=tmp_path, check=True, capture_output=True)
     with EdgeNetwork(tmp_path, {SITE: LinkKind(round_trip_s=0.2, bits_per_s=1e6)}) as network:
         yield network
-
-
-@pytest.fixture
-def released_python(tmp_path_factory):
-    return unpack_release("d4f9bb24", tmp_path_factory).python
 
 
 def test_a_waiting_site_uses_less_than_a_megabyte_a_day(network):
@@ -119,13 +112,10 @@ def test_a_waiting_site_uses_less_than_a_megabyte_a_day(network):
     assert network.finish_run(network.start_run()) == [1] * ROUNDS
 
 
-@pytest.mark.parametrize(
-    ("stop", "released"),
-    [(signal.SIGINT, None), (signal.SIGTERM, HUB), (signal.SIGTERM, None), (signal.SIGKILL, SITE)],
-)
-def test_a_restart_of_the_top_edge_costs_one_round(network, released_python, stop, released):
-    top = network.start_top(released_python if released == HUB else sys.executable)
-    network.start_site(released_python if released == SITE else sys.executable)
+@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+def test_a_restart_of_the_top_edge_costs_one_round(network, stop):
+    top = network.start_top()
+    network.start_site()
     run = network.start_run()
     top.send_signal(stop)
     top.wait(LIMIT_S)

@@ -14,7 +14,6 @@ import numpy as np
 import pytest
 
 from hierfl.process.ports import PortReservations, wait_until_listening
-from tests.released.history import unpack_release
 from tests.support.nodes.harness import ENVIRONMENT
 from tests.support.waiting.events import LIMIT_S
 
@@ -144,12 +143,11 @@ class Federation(ExitStack):
         self._start_script(release, "server.py", f"{address} {arguments}")
         wait_until_listening("127.0.0.1", int(address.rpartition(":")[2]))
 
-    def start_edge(self, server, options="", python=None):
+    def start_edge(self, server, options=""):
         """Return the address of a new edge."""
         address = self.reserve_address()
         command = f"-m hierfl flower edge --listen {address} --server {server} {options}"
-        environment = {**ENVIRONMENT, "PYTHONPATH": ""} if python else ENVIRONMENT
-        self._start(python or sys.executable, command, environment)
+        self._start(sys.executable, command, ENVIRONMENT)
         if "--stay" in options:
             self._processes.pop()
         wait_until_listening("127.0.0.1", int(address.rpartition(":")[2]))
@@ -260,29 +258,6 @@ def test_edges_that_stay_write_a_table_for_each_run(federation, tmp_path):
         last = [row for row in rows if (row["round"], row["phase"]) == ("3", "train")]
         assert [row["role"] for row in last] == ["cloud", "edge", *["device"] * clients]
         assert int(last[1]["bytes_up"]) < 4 * 20000 < int(last[2]["bytes_up"])
-
-
-def test_a_released_edge_works_below_one_that_shows_each_client(federation, tmp_path_factory):
-    server = federation.reserve_address()
-    federation.start_server("1.9.0", server, "2")
-    top = federation.start_edge(server, "--each-client --one-bit")
-    site = federation.start_edge(top, python=unpack_release("73caa65e", tmp_path_factory).python)
-    federation.start_client("1.0.0", site, "1")
-    federation.start_client("1.9.0", site, "2")
-    assert federation.finish()[0] == pytest.approx(compute_result([1, 2]), rel=0.03)
-
-
-@pytest.mark.slow(cases=2)
-@pytest.mark.parametrize("older", ["top", "site"])
-def test_edges_work_with_one_that_pushes_no_replies(federation, tmp_path_factory, older):
-    pythons = {older: unpack_release("d4f9bb24", tmp_path_factory).python}
-    server = federation.reserve_address()
-    federation.start_server("1.9.0", server, "2")
-    top = federation.start_edge(server, "--each-client --one-bit", pythons.get("top"))
-    site = federation.start_edge(top, python=pythons.get("site"))
-    federation.start_client("1.9.0", site, "1")
-    federation.start_client("1.9.0", site, "2")
-    assert federation.finish()[0] == pytest.approx(compute_result([1, 2]), rel=0.03)
 
 
 def test_links_below_an_unchanged_server_have_tls_and_compression(federation):

@@ -14,7 +14,6 @@ from hierfl.learning.training.dry_run import perform_dry_run
 from hierfl.learning.training.node_data import load_node_data, require_facts
 from hierfl.learning.training.setup import make_trainer
 from hierfl.protocol.model_warnings import PRIVATE_MODEL_WARNING
-from hierfl.rounds import follower
 from tests.support.suite.expected_warnings import (
     NO_BETTER_THAN_BASELINE,
     OTHER_SAVED_METRICS,
@@ -97,13 +96,6 @@ def test_warnings_reach_the_cloud(keys, tmp_path):
     changed, different = list_warnings(train(tmp_path, "teacher", **keys))
     assert "round 1: your code changes teacher.weight" in changed
     assert "the saved model gives other metrics" in different
-
-
-@pytest.mark.medium
-def test_a_parent_of_an_earlier_release_gets_no_warnings(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr(follower, "PROTOCOL_REVISION", 8)
-    assert not list_warnings(train(tmp_path, "teacher"))
-    assert "a: your code changes teacher.weight" in caplog.text
 
 
 @pytest.mark.medium

@@ -5,15 +5,17 @@ from __future__ import annotations
 import json
 import secrets
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any
 
+from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp import Grid
 
 from hierfl.config import read_config
 from hierfl.datastats.facts import Facts
 from hierfl.datastats.node_comparison import describe_mismatched_nodes
-from hierfl.deploy.flower.invitation import JoinInvitation
+from hierfl.deploy.flower.invitation import JoinInvitation, read_version
 from hierfl.deploy.flower.node_dispatcher import wait_for_nodes
 from hierfl.deploy.flower.polling.grid import (
     TunnelGrid,
@@ -23,9 +25,12 @@ from hierfl.deploy.flower.polling.grid import (
 from hierfl.deploy.flower.subtree import Subtree
 from hierfl.errors import RunFailed
 from hierfl.link import link_pb2 as pb
-from hierfl.version import __version__
+from hierfl.link.versions import UPGRADE_NOTICE, describe_version_mismatch
 
 IDENTITY_MESSAGE_TYPE = "query.who"
+
+NOTICE_TIMEOUT_S = 30.0
+"""Seconds for which a failing run waits until outdated nodes have logged `UPGRADE_NOTICE`."""
 
 
 class DiscoveredChildren:
@@ -39,8 +44,8 @@ class DiscoveredChildren:
         round_trip_s: the longest time that a message to a device has taken.
 
     Raises:
-        RunFailed: if too few nodes connect in time, a node does not reply or runs hierfl 0.1.0, or
-            two nodes have the same name.
+        RunFailed: if too few nodes connect in time, a node does not reply or uses another version
+            of the protocol, or two nodes have the same name.
     """
 
     def __init__(
@@ -65,6 +70,7 @@ class DiscoveredChildren:
         # Used only for devices. Edges first submit the app, so they report their own measurement.
         seconds = time.monotonic() - begin
         identities = {node_id: json.loads(reply) for node_id, reply in replies.items()}
+        self._check_versions(identities)
         self.round_trip_s: float = max(
             (identity.get("seconds", seconds) for identity in identities.values()), default=0
         )
@@ -77,14 +83,26 @@ class DiscoveredChildren:
                 raise RunFailed(
                     f"two nodes are called {name}", "Give each SuperNode a name of its own."
                 )
-            if not identity.get("revision"):
-                raise RunFailed(
-                    f"{name} has hierfl 0.1.0, which cannot read the configuration of this run in "
-                    "Flower's messages",
-                    f'Install hierfl {__version__} there, or set link = "stream".',
-                )
             self.node_ids[name] = node_id
             self.subtrees[name] = identity.get("subtree")
+
+    def _check_versions(self, identities: Mapping[int, Mapping[str, Any]]) -> None:
+        """Raise RunFailed if children use another version of the protocol."""
+        mismatches = []
+        notices = []
+        for node_id, identity in identities.items():
+            version = read_version(identity)
+            if mismatch := describe_version_mismatch(identity["name"], version, self._parent):
+                mismatches.append(mismatch)
+            if version.is_outdated:
+                # The notice is a key, since such a node logs the unknown keys of an invitation.
+                content = RecordDict({"invitation": ConfigRecord({UPGRADE_NOTICE: True})})
+                notices.append(Message(content, node_id, IDENTITY_MESSAGE_TYPE))
+        for notice in notices:
+            with suppress(RunFailed):  # the reply is that error
+                query_all_nodes(self._grid, [notice], NOTICE_TIMEOUT_S)
+        if mismatches:
+            raise RunFailed("\n".join(mismatches))
 
     def collect_facts(self, config_yaml: str) -> dict[str, Facts]:
         """Ask each child for the summary of the data below it; return the summaries by name.
@@ -95,7 +113,7 @@ class DiscoveredChildren:
         """
         messages = [
             make_request_message(
-                pb.Tunnelled(config=config_yaml, token=self._token, name=name, reads_profile=True),
+                pb.Tunnelled(config=config_yaml, token=self._token, name=name),
                 node_id,
             )
             for name, node_id in self.node_ids.items()

@@ -59,8 +59,9 @@ from hierfl.learning.training.shared_classes import adopt_classes
 from hierfl.link import link_pb2 as pb
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import ensure_task_identity
-from hierfl.link.frames import PROTOCOL_REVISION, WireFrame
+from hierfl.link.frames import WireFrame
 from hierfl.link.responder import RequestResponder, VoteHandler, withhold_error_text
+from hierfl.link.versions import OWN_VERSION
 from hierfl.planning.plan import make_plan
 from hierfl.runs.thread_record import keep_run_threads
 
@@ -101,9 +102,9 @@ def run_polling_cloud(
         initial = CloudInitialState.from_run_folder(
             config, folder, collect_all_facts if config.data.is_own else None, enrolled
         )
-        facts = initial.task.facts.to_bytes() if config.data.is_own else b""
-        if initial.environment.classes:  # whole, since devices up to 0.7.0 use all that they get
-            facts = initial.task.facts.to_bytes(with_profile=True)
+        facts = b""
+        if config.data.is_own or initial.environment.classes:
+            facts = initial.task.facts.to_bytes()
         print(_format_duration_warning(config, edges.round_trip_s), flush=True)
         if initial.environment.partition:
             print(
@@ -185,9 +186,7 @@ class _PollingEdge:
             self.run_ended.set()
             return b""
         if not request.frame:  # a request for the data summary
-            return merge_facts(children.collect_facts(request.config)).to_bytes(
-                request.reads_profile
-            )
+            return merge_facts(children.collect_facts(request.config)).to_bytes()
         if self._responder is None:  # the first frame has the configuration
             self._responder = self._start_node(children, request)
         return _answer_frame(self._responder, request)
@@ -211,9 +210,9 @@ class _PollingEdge:
 
 def identify_node(message: Message, context: Context) -> dict[str, Any]:
     """Return this node's name and, for an edge, its devices; start the edge's own run first."""
-    invitation = JoinInvitation.from_message(message)
+    invitation = JoinInvitation.from_message(message, context)
     node = FlowerNode.from_context(context, invitation.registered)
-    identity = {"name": node.name, "revision": PROTOCOL_REVISION}
+    identity = {"name": node.name, **OWN_VERSION._asdict()}
     if "superlink" not in node.config:
         return identity
     # Without a link, the edge polls the status of its parent's run.
@@ -254,7 +253,7 @@ def _answer_as_device(node: FlowerNode, config: Config, request: pb.Tunnelled) -
     ledger = PrivacyLedger(config, folder, node.name) if config.is_noisy else None
     data = load_node_data(config, node.name) if ledger is None else ledger.load_data(node.name)
     if not request.frame:  # a request for the data summary
-        return require_facts(data).to_bytes(request.reads_profile)
+        return require_facts(data).to_bytes()
     data = adopt_classes(data, request.facts)
     facts = Facts.from_bytes(request.facts) if request.facts else require_facts(data)
     trainer = make_trainer(config, node.name, data, facts)

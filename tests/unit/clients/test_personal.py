@@ -68,12 +68,11 @@ def test_a_device_learns_alone(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["hier-sgd", "hier-fedavg"])
-@pytest.mark.parametrize(("rule", "remaining"), [("null", 0.98**30), ("summed", 1.0)])
-def test_each_gradient_decays_the_personal_parameters(name, rule, remaining):
-    sets = [f"algorithm.name={name}", "algorithm.weight_decay=2", f"algorithm.decay_rule={rule}"]
+def test_each_gradient_decays_the_personal_parameters(name):
+    sets = [f"algorithm.name={name}", "algorithm.weight_decay=2"]
     algorithm = make_plan(resolve_config(load_config(None, sets)), LAYOUT, 0).algorithm
     model = Model()
     model.weights = TARGET.copy()
     model.personal_gradient = lambda: np.zeros(OWN.d, np.float32)
     weights = steps(PersonalOptimizer(model, algorithm), model, 0.01, 5, 0, 6)
-    np.testing.assert_allclose(weights, remaining * TARGET, atol=1e-6)
+    np.testing.assert_allclose(weights, 0.98**30 * TARGET, atol=1e-6)

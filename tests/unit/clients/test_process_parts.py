@@ -63,7 +63,7 @@ def test_an_error_in_the_data_stays_on_the_device(make_access, edge, caplog):
     assert enrolment.load_data_or_skip_run(config, "pi-1", access.upstream["pi-1"], load) is None
     edge.sit_out.assert_called_once_with("its data cannot be used; its log says why")
     assert [record.name for record in caplog.records if "Alice" in record.message] == [
-        "hierfl.clients.main"
+        "hierfl.clients.enrolment"
     ]
 
 

@@ -101,7 +101,7 @@ def test_another_process_continues_in_the_middle_of_a_round(start_device):
     progress = DeviceRoundState(applied=1, voted=2, weighted=True, answered_steps=[2], first_step=2)
     recovery.note_vote()
     state = deepcopy(recovery.export_state("run", start, progress))
-    assert (state.values["in_step"], state.values["repeated"]) == (True, False)  # as released
+    assert (state.values["in_step"], state.values["repeated"]) == (True, False)
 
     recovery, *_ = start_device()
     with pytest.raises(CheckpointError, match="applied"):

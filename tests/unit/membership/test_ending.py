@@ -18,7 +18,7 @@ REGION = {"name": "north", "rounds": 2, "edges": [{"name": "east", "devices": ["
         ({}, "north", 0, True, 6),
         ({}, "east", 0, True, 11),
         ({}, "a", 0, True, 11),
-        # A region of 0.3.0 that has missed the end names no round.
+        # The parent has named no round.
         ({}, "east", 0, False, 11),
         ({"evaluate": {"patience": 2}}, "north", 0, False, 0),
         ({"evaluate": {"patience": 2}}, "north", 0, True, 6),

@@ -7,7 +7,6 @@ import math
 import pytest
 
 from hierfl.config import load_config
-from hierfl.link.roster import ChildRecord
 from hierfl.membership import events
 from hierfl.membership.deadlines import ParentDeadlines
 from hierfl.membership.parent import ChildWait, ParentMembership, ParentPhase
@@ -127,12 +126,6 @@ def test_a_device_with_the_best_model_that_may_miss_the_goodbye_is_offered_it():
         play(edge, 1, *(events.BaseAcknowledged(name, round_) for round_ in range(1, last + 1)))
     play(edge, 1, events.BaseChosen(3, "final", True), events.ChildDisconnected("east-2"))
     assert edge.list_children_without_model(2, 5) == ["east-1", "east-2"]
-
-
-def test_a_record_takes_the_fields_of_earlier_releases():
-    child = ChildRecord("a", 1, lost_at=4.0, is_awaited=False, is_member=False, missed=2)
-    assert (child.lost_at, child.is_awaited, child.has_left, child.missed) == (4, False, False, 2)
-    assert child.member.is_lost and not child.member.in_round
 
 
 def test_with_a_quorum_a_lost_edge_is_waited_for_a_minute():

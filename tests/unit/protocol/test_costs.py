@@ -66,11 +66,10 @@ def test_wrong_keys_are_named(keys: str, said: str) -> None:
         config(keys)
 
 
-def test_nodes_may_differ_in_these_keys_and_earlier_releases_get_none() -> None:
+def test_nodes_may_differ_in_these_keys() -> None:
     assert compute_config_digest(
         config("watts: {pi-*: 2}\nmeter: {nano: plug}")
     ) == compute_config_digest(config())
-    assert "watts" not in config().to_first_yaml()
 
 
 @posix

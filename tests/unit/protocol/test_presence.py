@@ -90,10 +90,6 @@ def test_only_changes_are_reported() -> None:
 def test_device_states_survive_the_round_trip() -> None:
     states = DeviceStates((("a", "late", 5.0, "why"), ("b", "attached", 7.5, "")))
     assert decode_progress_json(encode_progress_json(states)) == states
-    former = DeviceStates((("a", "away", 5.0, "why"),))
-    assert decode_progress_json(encode_progress_json(former)) == DeviceStates(states.states[:1]), (
-        "as 0.1.0 says it"
-    )
 
 
 @pytest.mark.parametrize(

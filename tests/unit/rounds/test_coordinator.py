@@ -123,31 +123,15 @@ def test_the_first_base_is_sent_only_to_children_that_did_not_build_it() -> None
     nodes = {
         "built": Node(BaseAck(HASH, 10)),
         "other": Node(OutOfSync(0), BaseAck(HASH, 10)),
-        "earlier": Node(BaseAck(HASH, 10)),
     }
     context = Context(1, 0, {}, RecordDict(), {})
     grid = MemoryGrid({name: RequestResponder(node.app, context) for name, node in nodes.items()})
-    grid.roster.readmit("earlier", revision=1)
     sync_on(grid, Base(1), round_=1, build=True).distribute_base(1.0)
     first = Base(1, first=HASH)
     assert [node.told for node in nodes.values()] == [
         [(1, first)],
         [(1, first), (1, WHOLE)],
-        [(1, WHOLE)],
     ]
-
-
-def test_an_earlier_release_that_connects_after_the_first_base_was_sent_is_asked_again() -> None:
-    node = Node(ValueError("Base with first of type str"), BaseAck(HASH, 10))
-
-    def connects(message: Message, context: Context) -> Message:
-        grid.roster.readmit("a", revision=1)
-        return node.app(message, context)
-
-    responder = RequestResponder(cast(ClientApp, connects), Context(1, 0, {}, RecordDict(), {}))
-    grid = MemoryGrid({"a": responder})
-    sync_on(grid, Base(1), round_=1, build=True).distribute_base(1.0)
-    assert node.told == [(1, Base(1, first=HASH)), (1, WHOLE)]
 
 
 def test_a_child_without_the_last_base_gets_the_whole_model() -> None:

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 
 import pytest
-import yaml
 from flwr.app import Context, Message, RecordDict
 
-from hierfl.config import load_config, read_config
+from hierfl.config import load_config
 from hierfl.deploy.flower import app
 from hierfl.deploy.flower.invitation import FlowerNode, JoinInvitation
-from hierfl.errors import ConfigError, PayloadError
+from hierfl.errors import ConfigError, PayloadError, PeerRefused
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import ensure_task_identity
+from hierfl.link.versions import PROTOCOL_VERSION
 
 INVITATION = JoinInvitation("east", "127.0.0.1:1", "token", 5.0, registered="pi-7")
 ensure_task_identity(DEFAULT_RUN_ID)
@@ -27,19 +26,21 @@ def context(**node_config: str | int) -> Context:
 
 
 def test_an_invitation_survives_a_message_round_trip() -> None:
-    assert JoinInvitation.from_message(INVITATION.to_message(42)) == INVITATION
+    assert JoinInvitation.from_message(INVITATION.to_message(42), context()) == INVITATION
     with pytest.raises(PayloadError, match="not an invitation"):
-        JoinInvitation.from_message(Message(RecordDict(), 42, "query.join"))
+        JoinInvitation.from_message(Message(RecordDict(), 42, "query.join"), context())
 
 
-def test_an_invitation_has_the_configuration_in_the_format_of_each_release() -> None:
-    config = load_config(None).to_yaml()
-    message = replace(INVITATION, config=config).to_message(42)
-    assert JoinInvitation.from_message(message).config == config
-    first = yaml.safe_load(str(message.content.config_records["invitation"]["config"]))
-    assert {"format", "release"}.isdisjoint(first) and "zeros" not in first["algorithm"]
-    del message.content["present"]  # as the first release sends it
-    assert read_config(JoinInvitation.from_message(message).config).algorithm.zeros == "plus"
+def test_a_node_refuses_the_invitation_of_another_version() -> None:
+    message = INVITATION.to_message(42)
+    records = message.content.config_records
+    records["invitation"]["unknown"] = True
+    records["version"].update(protocol=PROTOCOL_VERSION + 1, release="9.0")
+    with pytest.raises(PeerRefused, match=r"upgrade hierfl on the machine of pi-1 to 9\.0"):
+        JoinInvitation.from_message(message, context(name="pi-1"))
+    del message.content["version"]
+    with pytest.raises(PeerRefused, match="upgrade hierfl on the machine of east to"):
+        JoinInvitation.from_message(message, context())
 
 
 def test_the_node_config_names_a_node_before_the_registry_does() -> None:
