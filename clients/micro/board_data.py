@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from hierfl.clients.micro.frames import REVISION, BoardRequest, MessageKind, MissingFlags
+from hierfl.clients.micro.frames import BoardRequest, MessageKind, MissingFlags
 from hierfl.clients.micro.held_out_blocks import (
     MAX_RANGES,
     RowNumbers,
@@ -32,7 +32,7 @@ from hierfl.errors import DataError, PayloadError
 from hierfl.limits import MAX_BOARD_WIDTH
 from hierfl.planning.boards import WINDOW_STATISTICS, count_values_per_feature
 from hierfl.protocol.group_kinds import GroupKind
-from hierfl.protocol.vectors import vector_from_bytes, view_finite_vector
+from hierfl.protocol.vectors import vector_from_bytes
 from hierfl.tables.cells import parse_class_label
 from hierfl.units import join_names
 
@@ -40,8 +40,6 @@ _SUMMARIZE_HEADER = struct.Struct("<IHBBHI")
 _SUMMARY_HEADER = struct.Struct("<6I")
 _COUNTS = struct.Struct("<II")
 _ABSENT_POSITION = 0xFFFF
-
-_RENEWAL_HINT = "Write the board's folder again with `hierfl micro`."
 
 _FLOAT32_ROUNDING = float(np.finfo(np.float32).eps)
 
@@ -90,32 +88,24 @@ class _SampleSummary:
     warnings: tuple[str, ...] = ()
 
 
-def summarize_board_data(
-    config: Config, request: BoardRequest, revision: int = REVISION, tag: int = 0
-) -> BoardData:
+def summarize_board_data(config: Config, request: BoardRequest, tag: int = 0) -> BoardData:
     """Let a board read its rows and hold some out; return their summary.
 
     Args:
         config: the configuration.
         request: sends a request to the board, and returns the reply.
-        revision: the revision of the board's messages.
         tag: 32 bits that stand for the run; a board reads its rows only once for each tag.
 
     Raises:
         DataError: if the rows cannot be used.
         PayloadError: if a reply is malformed.
     """
-    if revision < REVISION:
-        _check_former_client(config)
     cells = request(MessageKind.COLUMNS, b"").decode(errors="replace").split("\n")
     names = [normalize_nfc(name) for name in cells]
     features, targets = _choose_columns(config, names)
     columns = [*features, *targets]
     positions = _find_columns(config, columns, names)
-    if revision < REVISION:
-        summary = _summarize_by_lot(config, request, len(features), columns, positions)
-    else:
-        summary = _summarize_in_blocks(config, request, len(features), positions, tag)
+    summary = _summarize_in_blocks(config, request, len(features), positions, tag)
     if not summary.training:
         raise DataError("it has no rows to train on")
     warnings = [*summary.warnings, *_describe_coarse_columns(columns, summary.moments)]
@@ -136,45 +126,6 @@ def choose_missing_flags(config: Config) -> MissingFlags:
     if csv.missing in ("mean", "previous-or-mean") and not config.data.window:
         flags |= MissingFlags.KEEPS_MISSING
     return flags
-
-
-def _check_former_client(config: Config) -> None:
-    """Raise DataError if the topology needs what the client of release 0.3.0 lacks."""
-    needs = {
-        "data.window": config.data.window,
-        "loss.balance": config.loss.balance,
-        "evaluate.false_alarms": config.evaluate.false_alarms,
-        "data.dataset.csv.missing": choose_missing_flags(config),
-    }
-    for key in filter(needs.get, needs):
-        raise DataError(f"its client is too old for {key}", _RENEWAL_HINT)
-
-
-def _summarize_by_lot(
-    config: Config, request: BoardRequest, features: int, columns: list[str], positions: list[int]
-) -> _SampleSummary:
-    """Ask a board of revision 1, which draws the lots of `hierfl.learning.splitting.groups`."""
-    has_classes = config.task == "classification"
-    limit = int(config.data.validation * 2**64)
-    salt = _hash_text(f"validation {config.seed}")
-    body = struct.pack("<QQHB", salt, limit, features, has_classes)
-    for name, position in zip(columns, positions, strict=True):
-        key = _hash_text("".join(filter(str.isalnum, name.casefold())))
-        body += struct.pack("<HQ", position, key)
-    reply = request(MessageKind.SUMMARIZE, body)
-    end = _COUNTS.size + 8 * len(columns)
-    means, squares = view_finite_vector(reply[_COUNTS.size : end], 2 * len(columns)).reshape(2, -1)
-    if (squares < 0).any():
-        raise PayloadError("a negative variance")
-    training, held_out = _COUNTS.unpack_from(reply)
-    moments = FeatureMoments(training + held_out, tuple(means.tolist()), tuple(squares.tolist()))
-    labels = _parse_labels(reply[end:]) if has_classes and training else ()
-    warning = (
-        "its client holds out single rows and learns their neighbours, so the score of a log may "
-        f"be optimistic. {_RENEWAL_HINT}"
-    )
-    warnings = (warning,) if held_out else ()
-    return _SampleSummary(training, held_out, moments, labels, reply, warnings=warnings)
 
 
 def _summarize_in_blocks(
@@ -358,10 +309,6 @@ def _find_columns(config: Config, wanted: Sequence[str], names: Sequence[str]) -
             "The first line must name the columns, with commas between them.",
         )
     return positions
-
-
-def _hash_text(text: str) -> int:
-    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "little")
 
 
 def _parse_labels(data: bytes) -> tuple[str, ...]:

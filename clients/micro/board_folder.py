@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import runpy
@@ -29,6 +28,7 @@ from hierfl.config.validators import make_unknown_node_error
 from hierfl.errors import ConfigError, DataError
 from hierfl.file_names import NodeFiles
 from hierfl.loader import imported_modules
+from hierfl.migrate.board_folders import is_replaceable_main_program
 from hierfl.process.gitignore import write_gitignore
 from hierfl.process.replace_file import replace_file
 from hierfl.tls.identity import NodeIdentity
@@ -95,13 +95,6 @@ while has_sensors or not client.is_done:
 if client.model:
     print("the model is ready: model.predict takes", client.model.columns)
 '''
-
-FORMER_MAIN_HASHES = (
-    "2371a0e7f41f07372c2c68eca8553281b8bfbfee2aaeca4d8dfa81dbb56b3fbc",
-    "dda8e72085b74fc32512b9f49e301aba0322ef4f2703f6664a3ba0905812207f",
-    "3f84fb9f618b15a5174e3e513a2981391fb063f3ba22e4bd3a49cbec2e3ad31e",
-)
-"""The SHA-256 of each main.py of earlier releases, which is replaced if it is unchanged."""
 
 
 @dataclass(frozen=True)
@@ -182,11 +175,9 @@ def _write_python_client(
 
 
 def _write_main_program(file: Path) -> None:
-    if file.exists():
-        content = file.read_bytes().replace(b"\r\n", b"\n")
-        if hashlib.sha256(content).hexdigest() not in FORMER_MAIN_HASHES:
-            return
-    file.write_text(MAIN_PROGRAM, encoding="utf-8")
+    """Write main.py, unless the file has changes of its owner."""
+    if not file.exists() or is_replaceable_main_program(file.read_bytes()):
+        file.write_text(MAIN_PROGRAM, encoding="utf-8")
 
 
 def _make_settings(config: Config, name: str, options: BoardOptions) -> dict[str, object]:

@@ -17,7 +17,6 @@ from contextlib import contextmanager, suppress
 from hierfl.clients.micro.frames import (
     HEADER,
     MAX_BODY_BYTES,
-    REVISION,
     BoardFrame,
     MessageKind,
     count_frame_bytes,
@@ -60,13 +59,11 @@ class BoardConnection(ABC):
 
     Attributes:
         ended: set when the connection cannot be used any more.
-        revision: the revision of the board's messages, once the board's greeting is known.
         silence_limit_s: the seconds within which a board that works on a request says so.
     """
 
     def __init__(self) -> None:
         self.ended = threading.Event()
-        self.revision = 1
         self.silence_limit_s = math.inf
         self._lock = threading.Lock()
         self._sequence = 0
@@ -264,10 +261,11 @@ class SerialConnection(BoardConnection):
         # Replies to an earlier connection may still be on their way, and must not match.
         self._sequence = int.from_bytes(os.urandom(2))
         self._nudge_at = math.inf
+        self._has_replied = False
 
     def _send(self, request: BoardFrame, deadline: float) -> None:
         data = request.to_bytes()
-        while self.revision >= REVISION and len(data) > SERIAL_PART_BYTES:
+        while len(data) > SERIAL_PART_BYTES:
             self._write_line(b"#+", data[:SERIAL_PART_BYTES], deadline)
             data = data[SERIAL_PART_BYTES:]
             limit = min(deadline, time.monotonic() + self.silence_limit_s)
@@ -282,14 +280,15 @@ class SerialConnection(BoardConnection):
             except binascii.Error:
                 raise PayloadError("a line that is not Base64") from None
             if reply.sequence == request.sequence:
+                self._has_replied = True
                 return reply
 
     def _wait_for_line(self, prefix: bytes, request: BoardFrame, deadline: float) -> bytes:
         """Return the rest of the next line with a prefix."""
         is_greeting = request.kind == MessageKind.HELLO
-        # A board that is booting loses its input, so it is greeted until its revision is known.
+        # A board that is booting loses its input, so it is greeted until it has replied.
         # Repeated heartbeats would still be in its buffer when the next request comes.
-        repeats_greeting = is_greeting and self.revision < REVISION
+        repeats_greeting = is_greeting and not self._has_replied
         while True:
             line = self._port.read_line(self._count_poll_seconds(deadline)) or b""
             if line.startswith(prefix):

@@ -14,7 +14,7 @@ VERSION = 1
 """The version of the frames."""
 
 REVISION = 2
-"""The revision of the messages. Boards of release 0.3.0 have revision 1."""
+"""The revision of the messages; a gateway admits only boards that have the same."""
 
 HEADER = struct.Struct("<BBHH")
 """The version, the kind, the sequence number, and the bytes of the body."""

@@ -29,7 +29,7 @@ from hierfl.clients.device import make_device_app
 from hierfl.clients.micro.board_data import BoardData, summarize_board_data
 from hierfl.clients.micro.connection import BoardConnection, BoardFailed, BoardLost
 from hierfl.clients.micro.device import BoardDevice, treat_bad_reply_as_loss
-from hierfl.clients.micro.frames import CHECKSUM, REVISION, MessageKind
+from hierfl.clients.micro.frames import CHECKSUM, MessageKind
 from hierfl.clients.micro.listener import BoardHello, BoardListener
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.config import Config
@@ -116,11 +116,10 @@ class BoardSession:
         self._name = hello.name
         self._stored_checksum = hello.model
         self._connection = connection
-        self._revision = hello.revision
-        self._has_alarm = config.task == "reconstruction" and hello.revision >= REVISION
+        self._has_alarm = config.task == "reconstruction"
         self._has_latest_model = False
         self._wakes_at = 0.0
-        self._asks_at = 0.0 if hello.revision >= REVISION else math.inf
+        self._asks_at = 0.0
         self._state_folder = state
         self._loop = loop
         self._model_hashes = model_hashes
@@ -230,7 +229,7 @@ class BoardSession:
         tag = crc32(run_key or os.urandom(4))
         try:
             with treat_bad_reply_as_loss():
-                return summarize_board_data(self._config, self._request, self._revision, tag)
+                return summarize_board_data(self._config, self._request, tag)
         except (BoardFailed, DataError) as error:
             with suppress(HierflError):
                 EnrolmentClient(**self._upstream).sit_out(f"its data cannot be used: {error}")
@@ -280,7 +279,7 @@ class BoardSession:
         if self._has_alarm:
             with suppress(BoardFailed, DataError), treat_bad_reply_as_loss():  # it has no rows yet
                 tag = crc32(os.urandom(4))
-                data = summarize_board_data(self._config, self._request, self._revision, tag)
+                data = summarize_board_data(self._config, self._request, tag)
             if data is None and self._stored_checksum is not None:
                 log.warning("%s keeps its model: it has no rows for a new threshold", self._name)
                 return False

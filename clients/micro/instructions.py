@@ -14,8 +14,6 @@ from hierfl.config.boards import CLASS_COLUMN, list_gateways
 from hierfl.quoting import format_shell_command, quote_shell_path
 from hierfl.units import format_bytes, format_count, format_latency, join_names
 
-FORMER_SKETCH = Path("examples", "sensor_node")
-
 LARGE_ROWS_BYTES = 500_000
 """Beside the Wi-Fi's code, the usual layouts of a Pico W and an ESP32 have little more room."""
 
@@ -88,5 +86,3 @@ def _collect_sketch_warnings(config: Config, name: str, sketch: SketchContent) -
     stem = sketch.file.stem
     if stem != folder.resolve().name or not _SKETCH_NAME_PATTERN.fullmatch(stem):
         yield "Arduino needs the same name for sketch and folder, of letters, digits and _.-"
-    if (folder / FORMER_SKETCH).exists():
-        yield f"{FORMER_SKETCH} keeps its own period and rows: move your code into the new sketch"

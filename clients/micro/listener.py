@@ -11,7 +11,7 @@ import time
 from collections import Counter
 from contextlib import closing, suppress
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, Field, ValidationError
 
 from hierfl.clients.micro.connection import (
     BoardConnection,
@@ -61,14 +61,36 @@ class BoardHello(BaseModel):
         token: the secret of `hierfl run`; "" if the board was started otherwise.
         model: the CRC-32 of the weights of the board's stored model; None if the board has no
             model.
-        revision: the revision of the board's messages.
+        revision: the revision of the board's messages; 0 if the board names none.
     """
 
     name: str
     federation: str
     token: str = ""
     model: int | None = None
-    revision: int = 1
+    revision: int = Field(0, ge=0, le=255)
+
+
+def _check_revision(connection: BoardConnection, hello: BoardHello) -> None:
+    """Refuse a board whose messages have another revision, and raise BoardLost.
+
+    Both sides learn which of them to upgrade. The board's text has at most 32 bytes, so that its
+    frame is a single line on a serial port: a board of another revision may not join several.
+    """
+    if hello.revision == REVISION:
+        return
+    name = quote_peer_name(hello.name)
+    if hello.revision < REVISION:
+        connection.refuse("upgrade this board: hierfl micro")
+        raise BoardLost(
+            f"the client of {name} is too old for this gateway. Upgrade the board: write its "
+            "folder again with `hierfl micro`, and copy the folder to the board."
+        )
+    connection.refuse("upgrade hierfl at the gateway")
+    raise BoardLost(
+        f"the client of {name} is too new for this gateway. Upgrade hierfl on this machine, or "
+        "write the board's folder again with this machine's `hierfl micro`."
+    )
 
 
 class BoardSlot:
@@ -245,15 +267,13 @@ class BoardListener:
         time.sleep(SERIAL_RETRY_S)
 
     def _greet(self, connection: BoardConnection) -> BoardHello:
-        """Return a board's greeting, and adapt the connection to its revision."""
+        """Return a board's greeting, and expect signs of life from the board from now on."""
         try:
             reply = connection.request(MessageKind.HELLO, GREETING, self._timeout)
             hello = BoardHello.model_validate_json(reply)
         except ValidationError:
             raise BoardLost("it sent a malformed greeting") from None
-        connection.revision = hello.revision
-        if hello.revision >= REVISION:
-            connection.silence_limit_s = self._timeout
+        connection.silence_limit_s = self._timeout
         return hello
 
     def _greet_at_port(self, connection: SerialConnection) -> BoardHello:
@@ -263,6 +283,7 @@ class BoardListener:
 
     def _admit(self, connection: BoardConnection, hello: BoardHello, problem: str) -> None:
         """Put a connection into its slot; if there is a problem, refuse it and raise BoardLost."""
+        _check_revision(connection, hello)
         if not problem and hello.federation != self._config.name:
             problem = f"it belongs to another federation: {quote_peer_name(hello.federation)}"
         if not problem and hello.name not in self.slots:

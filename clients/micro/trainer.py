@@ -202,15 +202,14 @@ class BoardTrainer:
         if rest:
             flags |= StepFlags.HAS_DECISION
         turn, is_opposite = at.locate_zero_signs()
-        if at.zeros == "cancel":
-            thresholds = make_cancelling_thresholds(at.device, at.devices, 0, opposite=False)
-            zero_signs = np.packbits(thresholds > 0, bitorder="little").tobytes()
-            if zero_signs != self._zero_signs:
-                self._zero_signs = zero_signs
-                rest += zero_signs
-                flags |= StepFlags.HAS_ZERO_SIGNS
-            if is_opposite:
-                flags |= StepFlags.INVERTS_ZERO_SIGNS
+        thresholds = make_cancelling_thresholds(at.device, at.devices, 0, opposite=False)
+        zero_signs = np.packbits(thresholds > 0, bitorder="little").tobytes()
+        if zero_signs != self._zero_signs:
+            self._zero_signs = zero_signs
+            rest += zero_signs
+            flags |= StepFlags.HAS_ZERO_SIGNS
+        if is_opposite:
+            flags |= StepFlags.INVERTS_ZERO_SIGNS
         first, stride = draw_minibatch(at, self.examples)
         turn %= PATTERN_COORDINATES
         header = _STEP_HEADER.pack(

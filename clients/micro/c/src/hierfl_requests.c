@@ -33,9 +33,10 @@ hierfl_status hierfl_reply_checksum(hierfl_board *board, uint32_t checksum) {
 }
 
 static hierfl_status introduce(hierfl_board *board) {
+    /* A newer gateway sends its own refusal. */
     if (hierfl_read_integer(&board->request, 1) < HIERFL_REVISION) {
         return hierfl_fail_with(board, HIERFL_ERROR_REFUSED,
-                                "the gateway is of an earlier release: upgrade hierfl there");
+                                "refused: upgrade hierfl at the gateway");
     }
     hierfl_text text = hierfl_allocate_text_reply(board, 0);
     append_json_string(&text, "{\"name\": \"", board->settings.name);

@@ -20,12 +20,20 @@ from hierfl.clients.micro import listener as listener_module
 from hierfl.clients.micro.board_data import summarize_board_data
 from hierfl.clients.micro.board_folder import BoardOptions, write_board_folder
 from hierfl.clients.micro.client_modules import import_client_module
-from hierfl.clients.micro.connection import BoardFailed, BoardLost, TcpConnection
-from hierfl.clients.micro.frames import BaseSource, BoardFrame, BoardRequest, MessageKind
+from hierfl.clients.micro.connection import SERIAL_PART_BYTES, BoardFailed, BoardLost, TcpConnection
+from hierfl.clients.micro.frames import (
+    REVISION,
+    BaseSource,
+    BoardFrame,
+    BoardRequest,
+    MessageKind,
+    count_frame_bytes,
+)
 from hierfl.clients.micro.listener import BoardListener
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.codecs import Sign
 from hierfl.config import Config, Security, make_config
+from hierfl.config.addresses import split_address
 from hierfl.datastats.facts import Facts
 from hierfl.errors import DataError, PayloadError
 from hierfl.numerics.signs import apply_sign_step, pack
@@ -40,9 +48,11 @@ from tests.support.boards.boards import (
     make_topology,
     write_rows,
 )
+from tests.support.waiting.events import wait_until
 
 hierfl_tcp = import_client_module("hierfl_tcp")
 
+HEADER_BYTES = 6
 HEADER = "light,air,pressure,fixed,state\n"
 
 
@@ -239,6 +249,36 @@ def test_a_stranger_is_told_why_it_is_refused(
         change_settings(**changes)
         with pytest.raises(hierfl_micro.RefusedError, match=message):
             hierfl_micro.train()
+
+
+@pytest.mark.parametrize(
+    ("revision", "at_board", "at_gateway"),
+    [
+        ({}, b"upgrade this board: hierfl micro", "Upgrade the board"),
+        ({"revision": REVISION - 1}, b"upgrade this board: hierfl micro", "Upgrade the board"),
+        ({"revision": REVISION + 1}, b"upgrade hierfl at the gateway", "hierfl on this machine"),
+    ],
+)
+def test_both_sides_of_another_revision_say_which_to_upgrade(
+    tmp_path: Path, caplog, revision: dict[str, int], at_board: bytes, at_gateway: str
+) -> None:
+    with listen(tmp_path) as (config, listener):
+        address = split_address(config.edges[0].gateway.address)
+        with socket.create_connection(address, 60) as board, board.makefile("rb") as requests:
+
+            def read_request() -> bytes:
+                header = requests.read(HEADER_BYTES)
+                return header + requests.read(count_frame_bytes(header) - HEADER_BYTES)
+
+            hello = json.dumps({"name": "b-1", "federation": config.name} | revision).encode()
+            board.sendall(BoardFrame.from_bytes(read_request())._replace(body=hello).to_bytes())
+            refusal = read_request()
+        wait_until(lambda: at_gateway in caplog.text)
+        assert not listener.slots["b-1"].has_board()
+    frame = BoardFrame.from_bytes(refusal)
+    assert (frame.kind, frame.body) == (MessageKind.ERROR, at_board)
+    assert len(refusal) <= SERIAL_PART_BYTES, "a serial port must carry it in one line"
+    assert "'b-1'" in caplog.text and "`hierfl micro`" in caplog.text
 
 
 def receive_frame(settings: dict[str, object], stack: ExitStack) -> bytes:

@@ -173,9 +173,9 @@ def test_a_refused_board_waits_longer_each_time(gateway: ScriptedGateway) -> Non
     assert client.refusal == "no"
 
 
-def test_a_gateway_of_an_earlier_release_is_a_refusal(gateway: ScriptedGateway) -> None:
+def test_a_gateway_without_a_revision_must_be_upgraded(gateway: ScriptedGateway) -> None:
     gateway.ask(MessageKind.HELLO)
-    with pytest.raises(hierfl_micro.RefusedError, match="another version"):
+    with pytest.raises(hierfl_micro.RefusedError, match="upgrade hierfl at the gateway"):
         hierfl_micro.train()
 
 
@@ -329,9 +329,7 @@ def test_serial_lines_are_short_and_a_cut_one_is_noticed(
     setup = SETUP.encode() + b" " * 1000 + b"\n"
     for is_cut in (True, False):
         connection = SerialConnection(port)
-        connection.revision = json.loads(connection.request(MessageKind.HELLO, GREETING, 60))[
-            "revision"
-        ]
+        connection.request(MessageKind.HELLO, GREETING, 60)
         if is_cut:
             connection.request(MessageKind.COLUMNS, b"", 60)  # no repeated greeting is on its way
             cuts.append(50)

@@ -40,7 +40,7 @@ def record_run() -> str:
     weights = trainer.model.weights
     weights[:] = [0.5, 0.25]
     trainer.begin_round("run", 1, BaseSource.WEIGHTS)
-    first, second = (Step(1, "b-1", 1, step, np.float32(0.125), zeros="plus") for step in (1, 2))
+    first, second = (Step(1, "b-1", 1, step, np.float32(0.125)) for step in (1, 2))
     trainer.compute_ballot(first)
     weights += [0.125, -0.125]
     trainer.queue_decision(b"\x01", first)
@@ -78,7 +78,7 @@ def test_a_board_is_asked_for_its_own_batch_size() -> None:
         data = summarize_board_data(config, board.request)
         trainer = BoardTrainer(config, board.request, data.facts, data, name)
         trainer.begin_round("run", 1, BaseSource.WEIGHTS)
-        trainer.compute_ballot(Step(1, name, 1, 1, np.float32(0.125), zeros="plus"))
+        trainer.compute_ballot(Step(1, name, 1, 1, np.float32(0.125)))
         request, _ = board.exchanges[-1]
         assert struct.unpack_from("<I", request, 6 + 12) == (size,)  # after three floats
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,13 +16,11 @@ from hierfl.clients.micro.client_modules import CLIENT_FOLDER
 from hierfl.config import Config, load_config, read_config
 from hierfl.config.conflicts import CONFLICTS
 from hierfl.config.digest import compute_config_digest
-from hierfl.config.former_keys import FORMER_KEYS
 from hierfl.config.types import ConfigSection
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError
 from hierfl.planning.boards import MIN_HEAP_BYTES, describe_boards, estimate_step_s
 from hierfl.planning.plan import resolve_config
-from tests.manual.pages import ROOT
 from tests.support.boards.boards import HAS_MICROPYTHON, MICROPYTHON, make_topology, write_rows
 from tests.support.nodes.commands import call
 
@@ -122,7 +119,7 @@ def find_undecided_keys(section: type[ConfigSection], prefix: str, decided: set)
 def test_each_key_works_with_boards_or_has_a_conflict() -> None:
     """A board would ignore a new key in silence."""
     names = " ".join(f"{row.first.name} {row.second.name}" for row in CONFLICTS["Boards"])
-    decided = {*re.findall(r"`([\w.]+)[:`]", names), *FORMER_KEYS}
+    decided = set(re.findall(r"`([\w.]+)[:`]", names))
     decided |= {*KEYS_WITH_BOARDS.split(), *KEYS_OF_DESCRIBED_CONFLICTS.split()}
     decided |= {f"data.dataset.csv.{key}" for key in CONVERTED_CSV_KEYS.split()}
     assert not [*find_undecided_keys(Config, "", decided)]
@@ -219,9 +216,6 @@ def test_the_folder_of_a_board(topology: Path) -> None:
     Path("board/main.py").write_text("# mine\n")
     call(*command, "b-1")
     assert Path("board/main.py").read_text() == "# mine\n"
-    shutil.copyfile(ROOT / "tests/released/01ac878/10-stored-board/board/main.py", "board/main.py")
-    call(*command, "b-1")
-    assert "sys.exit" not in Path("board/main.py").read_text()
     with pytest.raises(ConfigError, match="has the files of b-1"):
         call(*command, "b-2")
     with pytest.raises(ConfigError, match="no board named 'b-3'"):

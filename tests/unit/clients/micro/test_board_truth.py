@@ -195,22 +195,22 @@ def test_metrics_and_predictions(tmp_path: Path, task: str) -> None:
 
 @pytest.mark.some(1)
 @pytest.mark.parametrize(
-    ("task", "name", "zeros"),
+    ("task", "name"),
     [
-        ("classification", "hier-signsgd", "cancel"),
-        ("regression", "ef-lion", "cancel"),
-        ("reconstruction", "hier-signsgd", "plus"),
+        ("classification", "hier-signsgd"),
+        ("regression", "ef-lion"),
+        ("reconstruction", "hier-signsgd"),
     ],
 )
 def test_ballots_are_the_algorithm_s_of_pytorch_s_gradients(
-    tmp_path: Path, task: str, name: str, zeros: str
+    tmp_path: Path, task: str, name: str
 ) -> None:
     twins = Twins(tmp_path, task, algorithm={"name": name, "batch_size": 16})
     model = twins.torch.model
     algorithm = make_plan(twins.config, model.layout, 0).algorithm
     state = algorithm.device_state()
     for step in range(1, 6):
-        at = Step(1, "b-1", 1, step, np.float32(0.01), 0.7, device=1, devices=3, zeros=zeros)
+        at = Step(1, "b-1", 1, step, np.float32(0.01), 0.7, device=1, devices=3)
         first, stride = draw_minibatch(at, twins.trainer.examples)
         chosen = (first + stride * torch.arange(16)) % twins.trainer.examples
         assert len(chosen.unique()) == 16

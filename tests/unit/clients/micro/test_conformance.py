@@ -39,7 +39,7 @@ from hierfl.clients.micro.connection import (
     SerialPort,
     TcpConnection,
 )
-from hierfl.clients.micro.frames import REVISION, BaseSource, BoardFrame, MessageKind
+from hierfl.clients.micro.frames import BaseSource, BoardFrame, MessageKind
 from hierfl.clients.micro.listener import GREETING
 from hierfl.clients.micro.trainer import WEIGHTS_PER_FRAME, BoardTrainer
 from tests.support.boards.boards import BEST_COMMAND, BoardInProcess, hierfl_micro
@@ -122,7 +122,6 @@ class ClientProcess:
         port = self._stack.enter_context(closing(SerialPort(os.ttyname(ours))))
         self.process = self.launch(0, stdin=theirs, stdout=theirs)
         self.connection = SerialConnection(port)
-        self.connection.revision = REVISION
         return port
 
     def kill(self) -> None:
@@ -441,7 +440,6 @@ def test_a_run_at_a_serial_port_with_noise(client: ClientProcess, tmp_path: Path
     with pytest.raises(BoardLost, match="it has restarted"):
         client.request(MessageKind.COLUMNS, b"")
     client.connection = SerialConnection(port)
-    client.connection.revision = REVISION
     client.greet()
     ballots = run_alone(config, client.request)[1]
     assert [signs for signs, _ in ballots] == [signs for signs, _ in expected[1]]
