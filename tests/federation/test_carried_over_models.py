@@ -8,14 +8,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-import yaml
 from safetensors.numpy import load_file
 from torch import nn
 
 from hierfl import Data, load_model
 from hierfl.cloud.views.state import RunState
 from hierfl.config import load_config
-from hierfl.config.formats import upgrade_config
 from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.errors import ConfigError
 from hierfl.learning.training.tasks import Classification
@@ -236,13 +234,6 @@ def test_a_last_model_without_a_metric_is_named_with_the_result(tmp_path, caplog
     write_table(tmp_path / "data" / "a", make_table(1))
     run_next(tmp_path)
     check_warning(run_next(tmp_path), caplog, "on held-out data: it is replaced")
-
-
-def test_stored_runs_of_earlier_releases_took_tensors_by_position():
-    stored = yaml.safe_load(load_config(None, ["start_from=first.pt"]).to_yaml())
-    assert upgrade_config(stored)["start_matching"] is None
-    del stored["start_matching"]
-    assert upgrade_config(stored | {"format": 2})["start_matching"] == "position"
 
 
 def test_a_class_that_is_absent_for_a_night_stays_in_the_model(tmp_path):

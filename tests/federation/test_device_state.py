@@ -5,8 +5,6 @@ import torch
 from torch import nn
 
 from hierfl import load_model, run
-from hierfl.config import make_config
-from hierfl.config.formats import convert_for_nodes
 from hierfl.learning.inference.export import export_model
 from tests.federation.offset_sensors import OFFSETS, write_offset_sensors
 from tests.support.suite.expected_warnings import (
@@ -61,13 +59,3 @@ def test_a_personal_batch_norm_keeps_the_mean_of_its_device(topology, tmp_path):
     topology["algorithm"] |= {"lr": 1e-6, "edge_steps": 1, "rounds": 1}
     run(topology | {"start_from": str(tmp_path / "run")}, out=tmp_path / "next", progress=False)
     check_predictions(tmp_path / "next")
-
-
-def test_stored_runs_go_on_averaging_these_buffers(topology):
-    topology["personal"] = ["0.*"]
-    stored = make_config({"format": 2, **topology})
-    assert stored.personal_buffers == "shared"
-    for config in (stored, make_config(topology)):
-        sent = convert_for_nodes(config.model_dump(mode="json"))
-        assert sent.get("personal_buffers") is None  # nodes of 0.2.0 refuse other values
-        assert make_config(sent).personal_buffers == config.personal_buffers

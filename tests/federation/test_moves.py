@@ -219,13 +219,12 @@ def test_a_run_with_fewer_edges_than_its_minimum_fails(tmp_path):
         run(tmp_path / "run", *keys, "cloud.min_edges=2")
 
 
-@pytest.mark.parametrize("key", ["reach", "allowed_edges"])
-def test_reach_orders_the_edges_of_a_device_and_limits_the_guests_of_an_edge(key):
-    reach = EdgeReach(configure("failover={after: 10}", f"{key}={{a: [up, east]}}"))
+def test_reach_orders_the_edges_of_a_device_and_limits_the_guests_of_an_edge():
+    reach = EdgeReach(configure("failover={after: 10}", "allowed_edges={a: [up, east]}"))
     assert reach.list_edges("a") == ("east", "up")
     assert reach.list_edges("c") == ("west", "up", "east")
     assert reach.list_guests("west") == ("b", "d")
-    assert EdgeReach(configure("reach={a: [up, east]}")).list_guests("up") == ()
+    assert EdgeReach(configure("allowed_edges={a: [up, east]}")).list_guests("up") == ()
     assert EdgeReach(configure("failover={}", REGION)).list_edges("d") == ("up",)
 
 
@@ -234,8 +233,8 @@ def test_nodes_must_agree_on_failover_and_reach_but_not_on_the_seconds():
         return compute_config_digest(configure(*sets)).hex
 
     assert digest("failover={after: 1}") == digest("failover={after: 2}") != digest()
-    assert digest("failover={}", "reach={a: [east]}") != digest("failover={}")
-    assert digest("reach={a: [east]}") == digest()
+    assert digest("failover={}", "allowed_edges={a: [east]}") != digest("failover={}")
+    assert digest("allowed_edges={a: [east]}") == digest()
 
 
 class Learning(HierSignSGD):
@@ -247,7 +246,7 @@ class Learning(HierSignSGD):
     ("sets", "words"),
     [
         (["overlap.rounds=1"], "overlap.rounds"),
-        ([REGION, "reach={a: [east, up]}"], "only the edges of one parent"),
+        ([REGION, "allowed_edges={a: [east, up]}"], "only the edges of one parent"),
         ([f"algorithm.name={HERE}:Learning"], "renew_device_state"),
         (["failover=null", COMMUTERS, "cloud.min_edges=1"], "needs failover"),
     ],

@@ -93,7 +93,7 @@ def test_spent_epsilon_is_in_every_metrics_line_and_in_the_summary(tmp_path: Pat
         "model=mlp",
         "data.dataset=digits",
         "runtime=memory",
-        "privacy.rate=0.02",
+        "privacy.sample_rate=0.02",
         "privacy.epsilon=3",
         "privacy.delta=1e-5",
         "algorithm.rounds=2",

@@ -66,7 +66,7 @@ def test_start_from_adds_up_through_an_export_and_with_other_noise(first, tmp_pa
     assert budget["total_epsilon"] == pytest.approx(true_epsilon((2, STEPS), (3, STEPS)))
 
 
-def test_a_run_of_an_earlier_release_is_counted(first, tmp_path):
+def test_a_run_without_a_privacy_record_is_counted(first, tmp_path):
     shutil.copytree(first, tmp_path / "1", ignore=shutil.ignore_patterns("privacy.json"))
     config = make(f"start_from={tmp_path / '1' / 'model.safetensors'}", "repeat={every: 1h}")
     assert sum_records(collect_run_records(config, tmp_path / "2").values()) == {(0.1, 2): STEPS}

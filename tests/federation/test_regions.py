@@ -3,17 +3,11 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
 import numpy as np
 import pytest
-import yaml
 
-from hierfl.config.digest import compute_config_digest
-from hierfl.config.formats import convert_for_nodes, upgrade_config
-from hierfl.config.stored_reading import inherit_reader_settings
 from hierfl.errors import ConfigError
-from hierfl.link.frames import REVISION_LINKS_REGIONS
 from hierfl.planning.forecast import forecast_traffic
 from hierfl.protocol.vectors import hash_model
 from tests.federation.toy import Toy, toy
@@ -129,41 +123,10 @@ def test_each_edge_corrects_towards_the_gradient_of_the_whole_tree(rounds: int) 
 @pytest.mark.slow
 @pytest.mark.parametrize("rounds", [1, 3])
 def test_regions_with_different_data_end_near_the_tree_without_regions(rounds: int) -> None:
-    flat, linked, separate = (
-        float(train_on_different_optima(count, 90, *sets).strategy.base.mean())
-        for count, *sets in ([None], [rounds], [rounds, "algorithm.region_rule=separate"])
+    flat, linked = (
+        float(train_on_different_optima(count, 90).strategy.base.mean()) for count in (None, rounds)
     )
     assert abs(linked - flat) < 0.1
-    assert abs(separate - flat) > 0.2
-
-
-@pytest.mark.medium
-def test_a_stored_run_keeps_its_separate_regions(tmp_path: Path) -> None:
-    config = toy([nest_regions(2, 1)]).config
-    stored = config.to_yaml().replace("format: 4", "format: 3").replace("  region_rule: null\n", "")
-    (tmp_path / "config.yaml").write_text(stored)
-    resumed = inherit_reader_settings(config, tmp_path, resumes=True)
-    assert resumed.algorithm.region_rule == "separate"
-    assert inherit_reader_settings(config, tmp_path).algorithm.region_rule is None
-    assert compute_config_digest(resumed) == compute_config_digest(config)
-    for run_config in (config, resumed):
-        sent = upgrade_config(
-            convert_for_nodes(yaml.safe_load(run_config.to_yaml()) | {"format": 2})
-        )
-        assert sent["algorithm"]["region_rule"] == run_config.algorithm.region_rule
-
-
-@pytest.mark.medium
-def test_nodes_of_an_earlier_release_get_nothing_that_they_do_not_know() -> None:
-    federation = toy([nest_regions(2, 2), "algorithm.name=ef-lion"])
-    federation.inner["north"].parent_revision = REVISION_LINKS_REGIONS - 1
-    federation.grids["town"].roster["a"].revision = REVISION_LINKS_REGIONS - 1
-    federation.run()
-    assert not any(
-        report.control for report in federation.strategy.rounds.coordinator.reports.values()
-    )
-    assert not federation.inner["a"]._model.sends_model  # type: ignore[union-attr]
-    assert federation.devices["a-0"].replica.hash == hash_model(federation.strategy.base)
 
 
 def test_a_region_that_fails_in_one_round_takes_part_in_the_next() -> None:

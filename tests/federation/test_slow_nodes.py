@@ -114,7 +114,6 @@ def test_stored_and_sent_configurations_keep_the_deadline_of_rounds(waits):
     config = load_config(None, ["quorum.round_timeout=600"] if waits else [])
     for text in (config.to_yaml(), config.to_node_yaml()):
         assert read_config(text).quorum.wait_for_slow_edges is waits
-    assert "wait_for_slow_edges: true" not in config.to_node_yaml(), "0.2.0 would refuse it"
 
 
 @pytest.mark.medium

@@ -47,7 +47,7 @@ def test_with_equal_weights_it_does_not_matter_what_anyone_holds(algorithm: str)
 
 @pytest.mark.medium
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_most_examples_is_what_a_device_counts_at_most(algorithm: str) -> None:
+def test_max_examples_is_what_a_device_counts_at_most(algorithm: str) -> None:
     uneven = {name: 50 + 500 * (i % 3) for i, name in enumerate(HALF)}
     cut = {name: min(held, 200) for name, held in uneven.items()}
     capped_run = federation(algorithm, uneven, "data.max_examples=200")

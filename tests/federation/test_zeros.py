@@ -77,8 +77,3 @@ def test_one_device_decides_where_the_others_have_no_gradient(
     assert np.abs(moved[NOBODY]).max() <= most
     assert np.abs(moved[NOBODY].mean()) < 0.05
     assert moved[ONE].mean() > 0.1 * moved[ALL].mean()
-
-
-def test_earlier_runs_count_a_zero_as_plus() -> None:
-    moved = trained("algorithm.zeros=plus", "edges=[{name: east, devices: 3}]")
-    assert (moved[NOBODY] < -0.9 * moved[ALL].mean()).all()
