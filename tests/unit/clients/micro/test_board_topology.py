@@ -38,12 +38,15 @@ KEYS_WITH_BOARDS = """
 
 CONVERTED_CSV_KEYS = """
     files delimiter decimal encoding names columns missing_values missing_words na brackets series
-    dates rotated sheet long class_from anomaly_label max_gap normal_labels
+    dates rotated sheet long class_from anomaly_label max_gap normal_labels rules filling
 """
 """The keys that the reader applies to the rows that a board is given."""
 
 KEYS_OF_DESCRIBED_CONFLICTS = "algorithm.name data.partition data.horizon downlink uplink"
 """Rows of the boards' conflicts check these keys, but describe them in words."""
+
+KEYS_WITHOUT_EFFECT = "data.class_order data.token_targets data.constant"
+"""A board has no loader, and its float32 cannot tell a constant from rounding errors."""
 
 
 @pytest.fixture
@@ -121,6 +124,7 @@ def test_each_key_works_with_boards_or_has_a_conflict() -> None:
     names = " ".join(f"{row.first.name} {row.second.name}" for row in CONFLICTS["Boards"])
     decided = set(re.findall(r"`([\w.]+)[:`]", names))
     decided |= {*KEYS_WITH_BOARDS.split(), *KEYS_OF_DESCRIBED_CONFLICTS.split()}
+    decided |= {*KEYS_WITHOUT_EFFECT.split()}
     decided |= {f"data.dataset.csv.{key}" for key in CONVERTED_CSV_KEYS.split()}
     assert not [*find_undecided_keys(Config, "", decided)]
 
