@@ -30,7 +30,7 @@ from functools import partial
 import numpy as np
 
 from hierfl.algorithms import options
-from hierfl.algorithms.base import State, Step, ZeroSignPolicy
+from hierfl.algorithms.base import State, Step
 from hierfl.algorithms.mean import MAX_BALLOT_MAGNITUDE
 from hierfl.errors import PayloadError
 from hierfl.numerics import agreement, robust, signs
@@ -62,14 +62,12 @@ class BallotAggregator:
 
     Attributes:
         method: one of `AGGREGATION_METHODS`.
-        zeros: the setting `algorithm.zeros`.
 
     Raises:
         ConfigError: if there is no such method.
     """
 
     method: str
-    zeros: ZeroSignPolicy = "cancel"
 
     def __post_init__(self) -> None:
         options.check_choice("aggregation", self.method, AGGREGATION_METHODS)
@@ -80,18 +78,12 @@ class BallotAggregator:
         return type(self) is BallotAggregator and self.method not in ROBUST_AGGREGATORS
 
     def clip_scales(self, scales: Sequence[np.ndarray]) -> list[np.ndarray]:
-        """Return the devices' scales, float32[n] each, clipped if the method does that.
-
-        Where most devices have no gradient, the median is 0. Clipping to 0 would discard the other
-        devices' values, so the model's largest limit is used there.
-        """
+        """Return the devices' scales, float32[n] each, clipped if the method does that."""
         if self.method == "clip-norm":
             return robust.clip_norms_to_median_multiple(scales, CLIP_FACTOR)
         if self.method not in ("clip", "trust"):
             return list(scales)
-        return robust.clip_to_median_multiple(
-            scales, CLIP_FACTOR, use_max_where_median_is_zero=self.zeros == "cancel"
-        )
+        return robust.clip_to_median_multiple(scales, CLIP_FACTOR)
 
     def clip_scale_readers(self, d: int, scales: Sequence[SliceReader]) -> list[SliceReader]:
         """Clip the devices' scales as `clip_scales` does, with at most one d-vector in memory."""
@@ -102,7 +94,7 @@ class BallotAggregator:
         if self.method not in ("clip", "trust") or len(scales) == 1:
             return list(scales)
         limit = compute_median_of_readers(d, scales)
-        robust.scale_median_to_limit(limit, CLIP_FACTOR, self.zeros == "cancel")
+        robust.scale_median_to_limit(limit, CLIP_FACTOR)
 
         def is_clipped(read: SliceReader) -> bool:
             return any(

@@ -40,7 +40,6 @@ from hierfl.numerics.zero_signs import locate_zero_signs, make_cancelling_thresh
 BallotFormat = Literal["signs", "float32"]
 State = dict[str, np.ndarray]
 UplinkKind = Literal["tally", "contraction", "unbiased"]
-ZeroSignPolicy = Literal["cancel", "plus"]
 LearningRateFactors = tuple[tuple[slice, np.float32], ...]
 
 
@@ -54,7 +53,6 @@ class Settings:
         momentum: beta in [0, 1).
         participation: the share of a cluster's devices that take part in a round.
         tie: what an edge does in case of a tie: random, zero or keep.
-        zeros: the signs of coordinates that are exactly 0: signs that cancel, or always +.
         options: the keys under `algorithm.options`.
         uplink: the codec of the reports; None: the algorithm's default.
         air: the radio channel between the devices and their edge; None: a lossless link.
@@ -65,7 +63,6 @@ class Settings:
         summed: with `secure-sum`, the largest number of ballots in a sum; 0: edges read ballots.
         largest_only: whether sparse algorithms take the largest coordinates of the whole model, so
             that some tensors may have none.
-        sums_decay: whether `algorithm.decay_rule` is `summed`.
         corrects_regions: whether drift is corrected between regions; see `region_drift`.
         counts_late_ballots: whether `quorum.late` is `count`; see `EdgeRound.add`.
     """
@@ -75,7 +72,6 @@ class Settings:
     momentum: float = 0.9
     participation: float = 1.0
     tie: str = "random"
-    zeros: ZeroSignPolicy = "cancel"
     options: Mapping[str, AlgorithmOptionValue] = field(default_factory=dict)
     uplink: AnyCodec | None = None
     air: RadioChannel | None = None
@@ -83,7 +79,6 @@ class Settings:
     factors: LearningRateFactors = ()
     summed: int = 0
     largest_only: bool = False
-    sums_decay: bool = False
     corrects_regions: bool = False
     counts_late_ballots: bool = False
 
@@ -103,7 +98,6 @@ class Step:
         device: at a device, its position among the cluster's devices that take part in the round,
             from 0. Otherwise 0.
         devices: at a device, the number of its cluster's devices that take part. Otherwise 1.
-        zeros: the setting `algorithm.zeros`.
         regrouped: at edges and their parent, whether devices have moved or nodes have been missing
             since the last round, so that the edges' weights differ from their weights in earlier
             rounds.
@@ -121,7 +115,6 @@ class Step:
     weight: float = 1.0
     device: int = 0
     devices: int = 1
-    zeros: ZeroSignPolicy = "cancel"
     regrouped: bool = False
     participants: tuple[int, ...] = ()
     first_step: int = 1
@@ -133,11 +126,9 @@ class Step:
     def signs(self, x: np.ndarray) -> PackedBits:
         """Return the signs of `x`, float32[d], as packed bits; 1 means negative.
 
-        With `zeros: cancel`, coordinates that are exactly 0 get signs that cancel over devices and
-        steps; see `hierfl.numerics.zero_signs`.
+        Coordinates that are exactly 0 get signs that cancel over devices and steps; see
+        `hierfl.numerics.zero_signs`.
         """
-        if self.zeros == "plus":
-            return pack(x)
         turn, opposite = self.locate_zero_signs()
         return pack(x, make_cancelling_thresholds(self.device, self.devices, turn, opposite))
 
@@ -291,11 +282,10 @@ class Algorithm(ABC):
 
     option_defaults: ClassVar[Mapping[str, AlgorithmOptionValue]] = {}
     """The keys of `algorithm.options` with their defaults; the keys of base classes apply too."""
-    _later_option_defaults: ClassVar[Mapping[str, AlgorithmOptionValue]] = {}
-    """The options that a built-in algorithm has gained after its first release.
+    _replaceable_option_defaults: ClassVar[Mapping[str, AlgorithmOptionValue]] = {}
+    """The built-in options that a subclass takes over by declaring them in `option_defaults`.
 
-    A subclass may have its own option of the same name. These options are kept apart, so that a
-    subclass that copies `option_defaults` does not seem to have such an option of its own.
+    They are kept apart, so that a subclass that copies `option_defaults` does not declare them.
     """
     ballot_format: BallotFormat | None = None
     """How `channel` and `faults.colluding` read a ballot. "signs": it ends with a packed sign for
@@ -347,7 +337,7 @@ class Algorithm(ABC):
         defaults: dict[str, AlgorithmOptionValue] = {}
         for kind in reversed(type(self).__mro__):
             defaults |= vars(kind).get("option_defaults", {})
-        for name, default in self._later_option_defaults.items():
+        for name, default in self._replaceable_option_defaults.items():
             defaults.setdefault(name, default)
         if defaults:
             self.options: dict[str, Any] = read_options(settings.options, **defaults)

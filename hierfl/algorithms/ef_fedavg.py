@@ -63,7 +63,7 @@ class EFFedAvg(EFSignSGD, LocalSteps):
         "local_steps": 5,
         "outer_momentum": 0.5,
     }
-    _later_option_defaults: ClassVar[Mapping[str, Any]] = {OPTIMIZER_OPTION: "sgd"}
+    _replaceable_option_defaults: ClassVar[Mapping[str, Any]] = {OPTIMIZER_OPTION: "sgd"}
 
     def __init__(self, layout: Layout, settings: Settings) -> None:
         super().__init__(layout, settings)

@@ -110,7 +110,7 @@ class EFLion(Algorithm):
         self.control_variate_codec: Codec = (
             Sign(layout) if bits == 1 else Rounding(layout, bits=bits)
         )
-        self.aggregation = BallotAggregator(self.options["aggregation"], settings.zeros)
+        self.aggregation = BallotAggregator(self.options["aggregation"])
 
     # -- device ----------------------------------------------------------------------------------
 

@@ -91,7 +91,7 @@ class EFSignSGD(AveragingAlgorithm):
         self.ballot_codec = (
             TopKSign(layout, fraction=option_values["fraction"]) if is_sparse else self.codec
         )
-        self.aggregation = BallotAggregator(option_values["aggregation"], settings.zeros)
+        self.aggregation = BallotAggregator(option_values["aggregation"])
         self.report_codec = settings.uplink or Qsgd(layout)
 
     def make_codec(self, layout: Layout) -> Sign | FactoredSign:

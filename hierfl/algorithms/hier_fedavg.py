@@ -45,7 +45,7 @@ class HierFedAvg(HierSGD, LocalSteps):
 
     lr: ClassVar[Mapping[str, float]] = {"default": 0.1}
     option_defaults: ClassVar[Mapping[str, Any]] = {"local_steps": 5}
-    _later_option_defaults: ClassVar[Mapping[str, Any]] = {OPTIMIZER_OPTION: "sgd"}
+    _replaceable_option_defaults: ClassVar[Mapping[str, Any]] = {OPTIMIZER_OPTION: "sgd"}
 
     def __init__(self, layout: Layout, settings: Settings) -> None:
         super().__init__(layout, settings)

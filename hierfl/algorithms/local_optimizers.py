@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -21,7 +21,6 @@ import numpy as np
 from hierfl.algorithms import options
 from hierfl.algorithms.base import Algorithm, State
 from hierfl.algorithms.mean import update_momentum
-from hierfl.algorithms.option_use import WatchedOptions, is_named_in_code
 
 log = logging.getLogger(__name__)
 
@@ -85,78 +84,38 @@ def uses_local_adam(algorithm_type: type[Algorithm], given: Mapping[str, Any]) -
 def make_local_optimizer(algorithm: Algorithm) -> LocalSGD | LocalAdam:
     """Return the optimizer that an algorithm's options name, with its momentum as b1.
 
-    The optimizer is SGD if the option `local_optimizer` belongs to a subclass, which means that the
-    subclass declares the option and that its code reads the option. Where both the subclass and its
-    base class may be meant by adam, a warning is logged.
+    A subclass that declares `local_optimizer` in its `option_defaults` owns the option, and the
+    optimizer is then SGD.
 
     Raises:
         ConfigError: if there is no such optimizer.
     """
-    algorithm_type = type(algorithm)
     momentum = algorithm.settings.momentum
     name = algorithm.options[OPTIMIZER_OPTION]
-    if not _has_built_in_option(algorithm_type):
-        if name == "adam" and _may_take_built_in_steps(algorithm_type):
-            _warn_of_shared_option(algorithm_type.__name__, "SGD")
+    if not _has_built_in_option(type(algorithm)):
+        if name == "adam":  # the subclass's author may expect the built-in Adam
+            _warn_of_own_option(type(algorithm).__name__)
         return LocalSGD(momentum)
     options.check_choice(OPTIMIZER_OPTION, name, OPTIMIZER_NAMES)
     if name == "sgd":
         return LocalSGD(momentum)
-    if _list_declared_defaults(algorithm_type):
-        warn = partial(_warn_of_shared_option, algorithm_type.__name__, "Adam")
-        algorithm.options = WatchedOptions(algorithm.options, OPTIMIZER_OPTION, warn)
     return LocalAdam(momentum)
-
-
-def add_missing_adam_state(algorithm: Algorithm, stored: Mapping[str, np.ndarray]) -> State:
-    """Return a checkpoint's arrays, with a new state of Adam where 0.6.0 wrongly stored SGD's.
-
-    The device would otherwise lose its whole checkpoint, with its personal parameters.
-    """
-    added: State = {}
-    if isinstance(getattr(algorithm, "options", None), WatchedOptions):
-        for key, array in stored.items():
-            prefix, _, name = key.rpartition(".")
-            if name == "momentum" and f"{prefix}.first" not in stored:
-                state = LocalAdam(algorithm.settings.momentum).make_state(array.size)
-                added |= {f"{prefix}.{part}": zeros for part, zeros in state.items()}
-    if "state.first" in added:
-        log.warning(
-            "%s asks for Adam, but hierfl 0.6.0 began this run with SGD. It goes on with Adam: "
-            "check that algorithm.lr suits it, or start a new run.",
-            type(algorithm).__name__,
-        )
-    return {**added, **stored}
 
 
 def _has_built_in_option(algorithm_type: type[Algorithm]) -> bool:
     """Return whether `local_optimizer` is hierfl's own option, and not a subclass's option."""
-    if OPTIMIZER_OPTION not in algorithm_type._later_option_defaults:
-        return False
-    if not (defaults := _list_declared_defaults(algorithm_type)):
-        return True
-    return defaults[0] in OPTIMIZER_NAMES and not is_named_in_code(algorithm_type, OPTIMIZER_OPTION)
-
-
-def _may_take_built_in_steps(algorithm_type: type[Algorithm]) -> bool:
-    """Return whether a subclass inherits or calls the method that uses the built-in optimizer."""
-    method = "accumulate_local_step"
-    is_inherited: bool = getattr(algorithm_type, method).__module__.startswith("hierfl.")
-    return is_inherited or is_named_in_code(algorithm_type, method)
-
-
-def _list_declared_defaults(algorithm_type: type[Algorithm]) -> list[object]:
-    """Return the defaults that subclasses give the option, the effective one first."""
-    declared = [vars(ancestor).get("option_defaults", {}) for ancestor in algorithm_type.__mro__]
-    return [defaults[OPTIMIZER_OPTION] for defaults in declared if OPTIMIZER_OPTION in defaults]
+    is_declared = any(
+        OPTIMIZER_OPTION in vars(ancestor).get("option_defaults", {})
+        for ancestor in algorithm_type.__mro__
+    )
+    return OPTIMIZER_OPTION in algorithm_type._replaceable_option_defaults and not is_declared
 
 
 @cache  # once in a process
-def _warn_of_shared_option(algorithm_name: str, optimizer: str) -> None:
+def _warn_of_own_option(algorithm_name: str) -> None:
     log.warning(
-        "%s declares and reads the option local_optimizer, which its base class has too; the base "
-        "class takes steps of %s. If the option is your own, rename it. For the built-in Adam, "
-        "remove it from option_defaults, and set algorithm.options.local_optimizer: adam.",
+        "%s declares the option local_optimizer, so its base class takes steps of SGD, also with "
+        "the value adam. If the option is your own, rename it. For the built-in Adam, remove it "
+        "from option_defaults, and set algorithm.options.local_optimizer: adam.",
         algorithm_name,
-        optimizer,
     )

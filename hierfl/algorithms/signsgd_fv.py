@@ -126,8 +126,6 @@ class _WeightedVoteRound(TallyRound):
 
         These are the coordinates where its vote differs from the vote for a gradient of 0.
         """
-        if at.zeros == "plus":
-            return signs.pack(np.full(self._d, -1, np.float32))
         # The signs for zeros depend on the device's rank among the devices of this round.
         participants = at.participants or range(self._state["ballots"].size)
         device_step = replace(at, device=participants.index(device), devices=len(participants))

@@ -57,6 +57,5 @@ class StoSignSGD(HierSignSGD):
         """Return the packed signs of the gradient plus uniform noise in [-bound, bound)."""
         xi = 2 * at.draw("ballot").random(self.layout.d, np.float32) - 1
         noise = move_to_device_of(gradient, self.bound * xi)
-        if at.zeros == "cancel":
-            noise *= gradient != 0
+        noise *= gradient != 0
         return at.signs(gradient + noise).tobytes()

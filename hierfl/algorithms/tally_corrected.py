@@ -64,8 +64,7 @@ class TallyCorrected(HierSignSGD):
         corrected = state["correction"].copy()
         for tensor, size in zip(self.layout.slices, self.layout.sizes, strict=True):
             corrected[tensor] *= abs(gradient[tensor]).mean() if size else 0
-        if at.zeros == "cancel":
-            corrected *= gradient != 0
+        corrected *= gradient != 0
         corrected += gradient
         return super().ballot(state, corrected, at)
 

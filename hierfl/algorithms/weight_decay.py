@@ -25,15 +25,10 @@ def compute_weight_decay(
     """
     settings = algorithm.settings
     rate = lr * settings.weight_decay
-    if settings.sums_decay:
-        decay = np.full(len(base), -rate * steps, np.float32)
-        for block, factor in settings.factors:
-            decay[block] *= factor
-    else:
-        gradient_steps = steps * count_local_steps(algorithm)
-        decay = np.full(len(base), _compound_decay(rate, gradient_steps), np.float32)
-        for block, factor in settings.factors:
-            decay[block] = _compound_decay(rate * float(factor), gradient_steps)
+    gradient_steps = steps * count_local_steps(algorithm)
+    decay = np.full(len(base), _compound_decay(rate, gradient_steps), np.float32)
+    for block, factor in settings.factors:
+        decay[block] = _compound_decay(rate * float(factor), gradient_steps)
     decay *= base
     return decay
 

@@ -78,8 +78,7 @@ class ZSignFedAvg(MeanVoteAlgorithm, LocalSteps):
         """Return the packed signs of the gradients' sum plus noise."""
         total = state["sum"] + gradient
         noise = move_to_device_of(total, self.sigma * self._draw_noise(at.draw("noise")))
-        if at.zeros == "cancel":
-            noise *= total != 0
+        noise *= total != 0
         state["sum"][:] = 0
         return at.signs(total + noise).tobytes()
 

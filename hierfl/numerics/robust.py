@@ -142,30 +142,24 @@ def _list_exchanges(count: int) -> list[tuple[int, int]]:
     return pairs
 
 
-def clip_to_median_multiple(
-    magnitudes: Sequence[Vector], factor: float, use_max_where_median_is_zero: bool = False
-) -> list[Vector]:
+def clip_to_median_multiple(magnitudes: Sequence[Vector], factor: float) -> list[Vector]:
     """Clip vectors of magnitudes, float32[n] each, at `factor` times their element-wise median.
 
-    Args:
-        magnitudes: the vectors.
-        factor: the limit, as a multiple of the median.
-        use_max_where_median_is_zero: whether the limit is the largest magnitude where the median is
-            0.
+    Where most devices have no gradient, the median is 0. Clipping to 0 would discard the other
+    devices' values, so the largest limit of all coordinates is used there.
 
     >>> clip_to_median_multiple([np.array([x], np.float32) for x in (1, 2, 100)], 4)
     [array([1.], dtype=float32), array([2.], dtype=float32), array([8.], dtype=float32)]
     """
     limit = compute_elementwise_median(magnitudes)
-    scale_median_to_limit(limit, factor, use_max_where_median_is_zero)
+    scale_median_to_limit(limit, factor)
     return [np.minimum(magnitude, limit) for magnitude in magnitudes]
 
 
-def scale_median_to_limit(median: Vector, factor: float, use_max_where_zero: bool) -> None:
+def scale_median_to_limit(median: Vector, factor: float) -> None:
     """Turn a median, float32[n], into the limit of `clip_to_median_multiple`, in place."""
     median *= np.float32(factor)
-    if use_max_where_zero:
-        median[median == 0] = median.max(initial=0)
+    median[median == 0] = median.max(initial=0)
 
 
 def clip_norms_to_median_multiple(vectors: Sequence[Vector], factor: float) -> list[Vector]:

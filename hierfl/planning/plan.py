@@ -372,7 +372,7 @@ def collect_config_notes(config: Config, steepness: float) -> list[str]:
         lines.append("weights: equal, as devices do not reveal their number of samples")
     try:
         check_options(config)
-    except ConfigError as error:  # earlier releases accepted them
+    except ConfigError as error:  # options without an effect do no harm to a run
         lines.append(f"{error}: they are ignored")
     return [*filter(None, lines), *_describe_unused_model_options(config)]
 

@@ -87,8 +87,7 @@ def _needs_noisy_metrics(config: Config) -> bool:
     assert config.privacy is not None
     if config.evaluate.at is not None:
         return config.evaluate.at == "devices"
-    # A stated multiplier may use up the budget, as the multiplier of a stored run without metrics
-    # does.
+    # A stated multiplier may use up the whole budget, and leave nothing for metrics.
     if config.privacy.noise_multiplier is not None or config.overlap.rounds:
         return False
     holds_out = config.data.is_own and config.data.validation > 0

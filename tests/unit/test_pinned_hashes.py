@@ -39,26 +39,10 @@ HASHES = {
     "signsgd-fv": "a1ab71589abbb0a05dbc709531c3cf8efbcca45e71094651490d069f33b12329",
     "sparseloco": "8dbbbac0aef4d7d645fc984d59ccaa9b49a4e391b1abb347a59ffd5c69f5703b",
 }
-EARLIER = {
-    "hier-signsgd": "ab03f195d882324df31ccf785e6a0dc75a380cb7bd7c8ff24ad76b3f850442c4",
-    "dc-hier-signsgd": "f1d9dc3d22ada173770e3b5b7bbeef723a218f3af8ea286141d09ed3f3660e99",
-    "ef-lion": "c3553f19b4498050692fc932f290f752358dc0b75ac68cefdf9074f8eac997de",
-    "ef-signsgd": "c9191933f6ce98f99bbdb1e3743fa913ed2a5eeeeb5bfbc86556c5a38cb2a8bc",
-    "tally-corrected": "14bf859a18f76dd95d685c17c50718009b58ce84e704b3b7095c291e38b9da43",
-    "sparse-signsgd": "3356f9ea1226bd11044a17daeb2262b86c061c4020dae4b33e684469d03868b0",
-    "ef-fedavg": "306a881193673eff247d729db17965cf72ac39928dd1139e4701008f22a7a17c",
-    "distributed-lion": "51a36656c280680147c73ff8a7b1ae2081f53483d5f82b7ffc699baa1b59bd9c",
-    "distributed-lion-mean": "3ab658993b90d1e0e773df32addf175dbe2e871677c687539213543c78a3c387",
-    "z-signfedavg": "cc74a4d75c1bc0474782cc05f8322280d49c3cbf161c26faf180279f45fee331",
-    "sto-signsgd": "377800a67fc8996f57cb61d1df9a9ce448de54bec0bc6cbb9cdf71998293e325",
-    "signsgd-fv": "ab03f195d882324df31ccf785e6a0dc75a380cb7bd7c8ff24ad76b3f850442c4",
-}
-"""The models of runs that count a gradient of 0 as +, as stored runs of format 1 do."""
 
 CASES = [
-    *((name, "zeros=cancel", model) for name, model in HASHES.items()),
-    *((name, "zeros=plus", model) for name, model in EARLIER.items()),
-    # As in stored runs without this key. Two biases do not move.
+    *((name, "largest_only=false", model) for name, model in HASHES.items()),
+    # Two biases do not move.
     (
         "sparseloco",
         "largest_only=true",

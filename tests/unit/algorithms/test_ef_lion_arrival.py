@@ -49,7 +49,7 @@ def test_steps_have_the_bits_of_the_formulas(seed, counts_late_ballots, monkeypa
     scales = {}
     missed = np.zeros(devices, int)
     for step in range(1, STEPS + 1):
-        at = Step(0, "east", 1, step, LR, zeros="plus")
+        at = Step(0, "east", 1, step, LR)
         voters = devices if generator.random() < 0.7 else generator.integers(devices) + 1
         prepared_before = generator.choice([0, 0, 0, 1, devices])  # it can be late or left out
         ballots = {}

@@ -47,7 +47,7 @@ def test_steps_over_several_blocks_have_the_bits_of_the_formulas():
     residual = np.zeros(layout.d, np.float32)
     round_ = algorithm.edge_round(edge, [1])
     for step in (1, 2, 3):
-        at = Step(0, "east", 1, step, lr, weight=0.7, zeros="plus")
+        at = Step(0, "east", 1, step, lr, weight=0.7)
         gradient = generator.standard_normal(layout.d, np.float32)
         round_.add(0, algorithm.ballot(device, gradient, at))
         decision = round_.decide(at)

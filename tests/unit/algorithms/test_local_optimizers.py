@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import functools
-
 import numpy as np
 import pytest
 import torch
 
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.algorithms.base import Settings, Step
-from hierfl.algorithms.local_optimizers import _warn_of_shared_option, add_missing_adam_state
-from hierfl.checkpoint.state import Checkpoint, prefix_state_arrays
+from hierfl.algorithms.local_optimizers import _warn_of_own_option
 from hierfl.config import load_config
 from hierfl.errors import ConfigError
 from hierfl.numerics.layout import Layout
@@ -81,11 +78,7 @@ def test_subclasses_without_such_an_option_get_the_built_in_adam(name: str) -> N
         def adjust_gradient(self, state, gradient, weights, start, at):
             return gradient + self.options["mu"] * (weights - start)
 
-    class OtherDefault(base):
-        option_defaults = {"local_optimizer": "adam"}  # noqa: RUF012
-
     assert take_first_step(Proximal, local_optimizer="adam") == [0.5, -0.5]
-    assert take_first_step(OtherDefault) == [0.5, -0.5]
 
 
 def test_the_option_of_an_unrelated_algorithm_does_not_change_its_rate(name: str) -> None:
@@ -95,78 +88,16 @@ def test_the_option_of_an_unrelated_algorithm_does_not_change_its_rate(name: str
     assert get_default_lr(config, unrelated) == get_default_lr(load_config(None), unrelated)
 
 
-def make_subclass(name: str, **members) -> type:
-    """Return a subclass whose default is adam, and of which nothing has warned yet."""
-    _warn_of_shared_option.cache_clear()
-    members |= {"option_defaults": {"local_optimizer": "adam", "mu": 0.1}, "__module__": __name__}
-    return type("Mine", (BUILT_IN_ALGORITHMS[name],), members)
+@pytest.mark.parametrize(("value", "warnings"), [("adam", 1), ("sgd", 0), ("sign", 0)])
+def test_the_declaration_alone_decides_and_adam_is_warned_of_once(
+    name: str, value: str, warnings: int, caplog
+) -> None:
+    class Declaring(BUILT_IN_ALGORITHMS[name]):
+        option_defaults = {"local_optimizer": value}  # noqa: RUF012
 
+    class Derived(Declaring):
+        option_defaults = {"mu": 0.1}  # noqa: RUF012
 
-def test_a_subclass_whose_code_reads_only_other_options_chooses_adam(name: str, caplog) -> None:
-    class Proximal(make_subclass(name)):
-        def accumulate_local_step(self, state, gradient, at):
-            """Leave local_optimizer to the base class."""
-            return super().accumulate_local_step(state, gradient + self.options["mu"], at)
-
-    assert take_first_step(Proximal) == [0.5, -0.5] and not caplog.text
-    config = load_config(None, ["algorithm.options.local_optimizer=adam"])
-    assert get_default_lr(config, Proximal) == 0.003
-
-
-KEY = "local_optimizer"
-
-
-def choose_optimizer(local_optimizer, **others):
-    return local_optimizer
-
-
-READERS = {
-    "constant": lambda self: self.options[KEY],
-    "function": lambda self: choose_optimizer(**self.options),
-    "inner function": lambda self: lambda: self.options.get("local_optimizer"),
-    "property": property(lambda self: self.options[KEY]),
-    "cached property": functools.cached_property(lambda self: self.options[KEY]),
-    "cache": functools.cache(lambda self: self.options[KEY]),
-    "decorator": torch.no_grad()(lambda self: self.options[KEY]),
-    "static method": staticmethod(lambda options: options[KEY]),
-}
-
-
-@pytest.mark.parametrize("reader", READERS)
-def test_sgd_in_spite_of_adam_is_warned_of_once(name: str, reader: str, caplog) -> None:
-    own = make_subclass(name, read=READERS[reader])
-    assert take_first_step(own) == take_first_step(own) == [2, -1]
-    assert caplog.text.count("steps of SGD. If the option is your own, rename it") == 1
-
-
-def test_a_subclass_with_its_own_option_and_steps_gets_no_warning(name: str, caplog) -> None:
-    def step(self, state, gradient, at):
-        return state["momentum"] + gradient * (self.options["local_optimizer"] == "adam")
-
-    assert take_first_step(make_subclass(name, accumulate_local_step=step)) == [4, -2]
-    assert not caplog.text
-
-
-@pytest.mark.parametrize(
-    "read",
-    [lambda given: given.get("LOCAL_OPTIMIZER".lower()), dict, lambda given: given.items()],
-    ids=["computed name", "copy", "items"],
-)
-def test_a_read_without_the_name_is_warned_of(name: str, read, caplog) -> None:
-    class Hidden(make_subclass(name)):
-        def device_state(self):
-            read(self.options)
-            return super().device_state()
-
-    assert take_first_step(Hidden) == [0.5, -0.5] and "takes steps of Adam" in caplog.text
-
-
-def test_the_checkpoint_that_0_6_0_made_with_sgd_is_kept(name: str, caplog) -> None:
-    arguments = Layout(("w",), ((2,),)), Settings()
-    of_sgd = BUILT_IN_ALGORITHMS[name](*arguments).device_state()
-    stored = prefix_state_arrays({key: array + 1 for key, array in of_sgd.items()})
-    mine = make_subclass(name)(*arguments)
-    checkpoint = Checkpoint("run", 1, add_missing_adam_state(mine, stored), {})
-    state = checkpoint.get_algorithm_state(mine.device_state())
-    assert all((array == (key in of_sgd)).all() for key, array in state.items())
-    assert "It goes on with Adam" in caplog.text
+    _warn_of_own_option.cache_clear()
+    assert take_first_step(Derived) == take_first_step(Derived) == [2, -1]
+    assert caplog.text.count("remove it from option_defaults") == warnings

@@ -101,5 +101,6 @@ def test_clip_cuts_at_so_many_medians(matrix: np.ndarray, times: float) -> None:
     np.testing.assert_allclose(
         middle, np.median(np.abs(matrix).astype(np.float64), axis=0), rtol=1e-6, atol=1e-44
     )
+    limit = np.float32(times) * np.where(middle > 0, middle, middle.max(initial=0))
     for before, after in zip(magnitudes, clip_to_median_multiple(magnitudes, times), strict=True):
-        assert np.array_equal(after, np.minimum(before, np.float32(times) * middle))
+        assert np.array_equal(after, np.minimum(before, limit))

@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 
 from hierfl.algorithms.base import Step
 from hierfl.algorithms.hier_signsgd import MajorityVote
-from hierfl.compat.adapters.vote import break_ties
 from hierfl.errors import PayloadError
 from hierfl.numerics.rng import draw_random_bytes
 from hierfl.numerics.signs import count_packed_bytes, pack
@@ -164,19 +163,9 @@ def test_keyed_signs_decide_the_ties_and_nothing_else(pairs, d, seed, prepared) 
     assert count.decide(at) == np.packbits(expected, bitorder="little").tobytes()
 
 
-@given(st.binary(min_size=5, max_size=5), st.binary(min_size=5, max_size=5), st.binary(min_size=5))
-def test_settle_takes_the_replacement_where_tied(bits: bytes, ties: bytes, other: bytes) -> None:
-    other = other[:5]
-    expected = [b & ~t & 0xFF | t & o for b, t, o in zip(bits, ties, other, strict=True)]
-    assert break_ties(bits, ties, other).tolist() == expected
-    assert break_ties(bits, None, other).tolist() == list(bits)
-
-
 def test_settled_ties_keep_spare_bits_clear() -> None:
     votes = VoteCounter(3)
     votes.add(b"\x01")
     votes.add(b"\x04")
-    bits, ties = votes.compute_majority()
-    assert break_ties(bits, ties, b"\xff").tolist() == [0b101]
     votes.add_casting_vote(np.array([0xFF], np.uint8))
     assert votes.compute_majority()[0].tolist() == [0b101]

@@ -125,11 +125,6 @@ def test_options_without_effect_are_noted() -> None:
     assert line == f"model.{own}.hiden: ignored, as there is no such argument; did you mean hidden?"
 
 
-def test_an_earlier_run_keeps_its_rates() -> None:
-    stored = resolve_config(load_config(None)).to_first_yaml()
-    assert make_lr_schedule(resolve_config(read_config(stored)), DEEP).lr == 0.002
-
-
 @pytest.mark.medium
 def test_a_run_in_memory_makes_one_plan_and_an_edge_its_own(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

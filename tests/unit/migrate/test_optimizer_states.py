@@ -1,0 +1,49 @@
+"""A user's algorithm whose stored run took steps of the built-in Adam goes on with SGD."""
+
+from __future__ import annotations
+
+import io
+
+import numpy as np
+import pytest
+
+from hierfl.algorithms.base import Settings
+from hierfl.algorithms.ef_fedavg import EFFedAvg
+from hierfl.checkpoint.state import (
+    Checkpoint,
+    prefix_state_arrays,
+    read_checkpoint,
+    serialize_checkpoint,
+)
+from hierfl.migrate.optimizer_states import migrate_optimizer_states
+from hierfl.numerics.layout import Layout
+
+LAYOUT = Layout(("w",), ((2,),))
+OWN = {"algorithm.name": "mine:Declaring"}
+PERSONAL = {"personal.device.first": 1, "personal.device.second": 2, "personal.device.steps": 3}
+
+
+class Declaring(EFFedAvg):
+    option_defaults = {"local_optimizer": "adam"}  # noqa: RUF012
+
+
+def test_a_checkpoint_of_adam_opens_for_both_optimizers() -> None:
+    with_adam = EFFedAvg(LAYOUT, Settings(options={"local_optimizer": "adam"}))
+    stored = with_adam.device_state() | {"first": np.float32([3, -1])}
+    checkpoint = Checkpoint("run", 1, prefix_state_arrays(stored), {}, OWN)
+    _, *parts = serialize_checkpoint(checkpoint)
+    opened = read_checkpoint(io.BytesIO(b"".join([b"hierfl checkpoint 3\n", *parts])))
+    state = opened.get_algorithm_state(Declaring(LAYOUT, Settings()).device_state())
+    assert state["momentum"].tolist() == [3, -1]
+    assert opened.get_algorithm_state(with_adam.device_state())["first"].tolist() == [3, -1]
+
+
+def test_personal_parameters_get_a_momentum_unless_they_have_one() -> None:
+    assert migrate_optimizer_states(PERSONAL, OWN, 3)["personal.device.momentum"] == 1
+    with_momentum = PERSONAL | {"personal.device.momentum": 4}
+    assert migrate_optimizer_states(with_momentum, OWN, 3) == with_momentum
+
+
+@pytest.mark.parametrize(("name", "stored_format"), [("ef-fedavg", 3), ("mine:Declaring", 4)])
+def test_other_checkpoints_are_unchanged(name: str, stored_format: int) -> None:
+    assert migrate_optimizer_states(PERSONAL, {"algorithm.name": name}, stored_format) == PERSONAL
