@@ -22,7 +22,6 @@ from hierfl.process.periodic import PeriodicThread
 from hierfl.process.replace_file import replace_file
 from hierfl.runs.participation import describe_missed_rounds
 from hierfl.runs.result_warnings import describe_worse_model
-from hierfl.runs.run_request import TAKES_REQUESTS_KEY
 from hierfl.runs.status import MAX_PAUSE_UPDATE_INTERVAL_S
 from hierfl.runs.strict_json import dump_strict_json
 from hierfl.telemetry.presence import ChildPresence
@@ -118,7 +117,6 @@ def _build_status(state: RunState) -> dict[str, Any]:
         "edges": _list_node_states(state.nodes[CLOUD]),
         **({"missed_rounds": dict(missed), "absences": absences} if missed else {}),
         **({} if state.config.repeat is None else {"repeats": True}),
-        **({TAKES_REQUESTS_KEY: True} if state.phase == "paused" else {}),
     }
 
 

@@ -113,7 +113,7 @@ def read_run_info(folder: Path, weights_file: str = RunFiles.WEIGHTS) -> dict[st
     """Return the round, metrics, hash and threshold of a model in a folder; {} if unreadable."""
     try:
         tree = json.loads((folder / weights_file).with_suffix(".json").read_bytes())
-    except (OSError, ValueError):  # a run of 0.1.0 has none
+    except (OSError, ValueError):
         return {}
     return {key: value for key, value in tree.items() if key in RUN_INFO_KEYS}
 
@@ -205,8 +205,7 @@ def keep_earlier_model(folder: Path, config: Config, successor: TracedModel | No
     Args:
         folder: the model folder.
         config: the configuration of the run that replaces the model.
-        successor: the model that replaces the model in `folder`; None: a model of a release up to
-            0.10.0.
+        successor: the model that replaces the model in `folder`; None: its descent is unknown.
 
     Raises:
         OSError: if this fails; the model must not be replaced then.

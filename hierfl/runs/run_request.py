@@ -14,9 +14,6 @@ from pathlib import Path
 from hierfl.file_names import RunFiles
 from hierfl.runs.repeated import list_runs
 
-TAKES_REQUESTS_KEY = "takes_requests"
-"""The key of pause.json by which a cloud says that it reads requests; up to 0.10.0, none does."""
-
 
 @dataclass(frozen=True)
 class RunRequest:
