@@ -382,7 +382,7 @@ class Facts:
         unknown = [label for label in other.labels if normalize_class_name(str(label)) not in known]
         return sorted(unknown, key=str)
 
-    def to_bytes(self, with_profile: bool = True, *, with_numbering: bool = True) -> bytes:
+    def to_bytes(self) -> bytes:
         """Serialize this summary as JSON, without `local_counts`."""
         tree = {name: value for name, value in vars(self).items() if value is not None}
         tree.pop("local_counts", None)

@@ -174,6 +174,6 @@ def test_numbers_without_names_are_refused_among_nodes_that_disagree():
 def test_late_nodes_are_matched_by_name():
     run = replace(summarize("z", "y", "x"), labels=("z", "y", "x"))
     for late in (summarize("x", "y"), summarize()):
-        assert not describe_incompatibility("late", late.to_bytes(with_profile=True), run)
-    unknown = summarize("w", "y").to_bytes(with_profile=True)
+        assert not describe_incompatibility("late", late.to_bytes(), run)
+    unknown = summarize("w", "y").to_bytes()
     assert "the class 'w'" in describe_incompatibility("late", unknown, run)
