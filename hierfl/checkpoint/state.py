@@ -15,7 +15,11 @@ import numpy as np
 from hierfl.checkpoint import safetensors_format
 from hierfl.checkpoint.safetensors_format import RawTensor
 from hierfl.errors import CheckpointError, IncompatibleReleaseError
-from hierfl.migrate.checkpoints import migrate_checkpoint_header, refuse_unreleased_format
+from hierfl.migrate.checkpoints import (
+    migrate_checkpoint_arrays,
+    migrate_checkpoint_header,
+    refuse_unreleased_format,
+)
 from hierfl.version import __version__
 
 _FORMAT_VERSION = 4
@@ -234,7 +238,9 @@ def read_checkpoint(file: BinaryIO, arrays: Container[str] | None = None) -> Che
         node, run, round_, config, facts = (head[name] for name in kinds)
         if [type(head[name]) for name in kinds] != list(kinds.values()):
             raise TypeError("the header has values of the wrong type")
-        tensors = safetensors_format.read_tensors(file, arrays)
+        tensors = migrate_checkpoint_arrays(
+            safetensors_format.read_tensors(file, arrays), head, stored_format
+        )
         model = dict(head.get("model", {}))
         return Checkpoint(run, round_, tensors, facts, config, node, model, str(head["release"]))
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:

@@ -205,7 +205,7 @@ class Csv(ConfigSection):
     Attributes:
         delimiter: the separator that detection prefers if several fit a file equally well.
         decimal: the decimal sign.
-        encoding: the encoding of files that are neither UTF-8 nor UTF-16, such as cp1252.
+        encoding: the encoding of all text files, such as cp1252; null: it is detected.
         names: the names of the columns in their order, for files whose first line has none.
         columns: renames the columns of single devices: `{pi-3: {temp_C: temperature}}`.
         files: the pattern of the files.

@@ -47,9 +47,6 @@ PER_NODE_KEYS = frozenset(
 )
 """The keys of the `SHARED_SECTIONS` and of `app` that may differ between nodes."""
 
-LATE_BALLOTS_KEY = "quorum.late"
-"""The only key of `quorum` that must be equal at all nodes."""
-
 HASH_HEX_DIGITS = 12
 """The length of a key's hash in hexadecimal digits."""
 
@@ -116,7 +113,7 @@ def shared_config_values(config: Config) -> dict[str, Any]:
     for parent, names in config.tree.children.items():
         tree[f"edges.{parent}" if parent != CLOUD else "edges"] = list(names)
     if config.quorum.late:  # it changes what devices send, and how they recover
-        tree[LATE_BALLOTS_KEY] = config.quorum.late
+        tree["quorum.late"] = config.quorum.late
     if config.moves_devices:
         tree["failover"] = config.failover is not None
         tree |= config.model_dump(mode="json", include={"mobility"}, exclude_none=True)

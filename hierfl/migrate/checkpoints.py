@@ -1,12 +1,16 @@
-"""Migrates the header of a checkpoint, which has the settings of the run by dotted key."""
+"""Migrates a checkpoint: its header, which has the run's settings, and its arrays."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
+
 from hierfl.errors import IncompatibleReleaseError
 from hierfl.migrate.key_names import RENAMED_KEYS
+from hierfl.migrate.optimizer_states import migrate_optimizer_states
+from hierfl.migrate.region_states import migrate_region_states
 from hierfl.migrate.run_config import FIRST_RELEASE
 
 _LAST_COMMIT_BY_FORMAT = {1: "f33766a", 2: "aceb35e"}
@@ -56,9 +60,20 @@ def migrate_checkpoint_header(header: Mapping[str, Any], stored_format: int) -> 
     return migrated
 
 
+def migrate_checkpoint_arrays(
+    arrays: Mapping[str, np.ndarray], header: Mapping[str, Any], stored_format: int
+) -> dict[str, np.ndarray]:
+    """Return the arrays of a checkpoint in today's format, given its migrated header."""
+    migrated = migrate_optimizer_states(arrays, header["config"], stored_format)
+    return migrate_region_states(migrated, header["facts"], stored_format)
+
+
 def _migrate_to_format_4(header: dict[str, Any]) -> None:
     """Give the settings today's names, with each default that is not null, and with no null."""
     header.setdefault("release", FIRST_RELEASE)
+    if isinstance(region := header.get("facts", {}).get("region"), dict):
+        # The first releases did not count a region's steps and absent nodes.
+        header["facts"] = header["facts"] | {"region": {"steps": 0, "absent": ""} | region}
     values = {_rename_key(key): value for key, value in header["config"].items()}
     if not values:  # the notes of a node have no settings
         return

@@ -11,10 +11,10 @@ from hierfl.config.digest import (
     describe_digest_difference,
     shared_config_values,
 )
-from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
 from hierfl.link.admission import AdmissionPolicy, AdmissionRefused
 from hierfl.link.roster import ChildRoster
+from hierfl.link.versions import PROTOCOL_VERSION
 from hierfl.planning.plan import resolve_config
 
 EDGES = "edges=[{name: east, devices: [a, b]}, {name: west, devices: [c]}]"
@@ -112,20 +112,8 @@ def test_a_digest_mismatch_names_the_differing_keys() -> None:
         AdmissionRefused, match=r"another configuration .*\(it differs in algorithm.lr\)"
     ):
         admission._check_protocol_and_config(
-            pb.Hello(name="east", protocol=frames.PROTOCOL_VERSION, plan=theirs)
+            pb.Hello(name="east", protocol=PROTOCOL_VERSION, plan=theirs)
         )
     admission._check_protocol_and_config(
-        pb.Hello(name="east", protocol=frames.PROTOCOL_VERSION, plan=ours)
+        pb.Hello(name="east", protocol=PROTOCOL_VERSION, plan=ours)
     )
-
-
-def test_a_node_that_cannot_count_late_ballots_is_told_to_upgrade() -> None:
-    ours = compute_config_digest(config("quorum={devices: 0.6, late: count}")).to_text()
-    theirs = compute_config_digest(config("quorum.devices=0.6")).to_text()
-    admission = AdmissionPolicy(ChildRoster(["east"]), ours)
-    hello = pb.Hello(name="east", protocol=frames.PROTOCOL_VERSION, plan=theirs, revision=10)
-    with pytest.raises(AdmissionRefused, match=r"differs in quorum.late\): upgrade hierfl there"):
-        admission._check_protocol_and_config(hello)
-    hello.revision = frames.PROTOCOL_REVISION
-    with pytest.raises(AdmissionRefused, match="use the same topology file"):
-        admission._check_protocol_and_config(hello)
