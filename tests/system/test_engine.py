@@ -146,7 +146,7 @@ def test_a_tree_of_machines_that_are_brought_up_one_by_one(tmp_path: Path) -> No
             by_hand.terminate()
             assert by_hand.wait(LIMIT_S) == 0
             for name in machines:
-                done = hierfl("down", "--home", str(tmp_path / name))
+                done = hierfl("flower", "down", "--home", str(tmp_path / name))
                 assert done.returncode == 0, done.stderr
     assert summary(tmp_path / "run")["devices"] == 2
     edges = load_config(tmp_path / "run" / "config.yaml").tree.clusters

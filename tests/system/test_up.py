@@ -27,7 +27,7 @@ def test_whatever_a_power_failure_has_left_the_nodes_start_again(tmp_path: Path)
         "--home",
         str(tmp_path),
     )
-    down = ("down", "--home", str(tmp_path))
+    down = ("flower", "down", "--home", str(tmp_path))
     assert hierfl(*down).returncode == 2
     with started(*device) as up:
         line_with(up, "not up: SuperNode a is waiting for 127.0.0.1:1")

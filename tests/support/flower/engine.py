@@ -141,12 +141,12 @@ def engine(home: Path, *sets: str, python_path: str = ENGINE_PATH) -> Iterator[E
         yield here
         left = here.processes()
         assert any("flower-superlink" in command for command in left.values())
-        done = hierfl("down", "--home", str(home))
+        done = hierfl("flower", "down", "--home", str(home))
         assert done.returncode == 0, done.stderr
         assert "SuperNode west-0" in done.stdout
         assert up.wait(LIMIT_S) == 130
         wait_gone(list(left))
-        assert hierfl("down", "--home", str(home)).returncode == 2
+        assert hierfl("flower", "down", "--home", str(home)).returncode == 2
 
 
 def hurried_engine(home: Path, *sets: str) -> AbstractContextManager[Engine]:
