@@ -111,9 +111,9 @@ def test_a_digest_mismatch_names_the_differing_keys() -> None:
     with pytest.raises(
         AdmissionRefused, match=r"another configuration .*\(it differs in algorithm.lr\)"
     ):
-        admission._check_protocol_and_config(
+        admission._check_name_and_config(
             pb.Hello(name="east", protocol=PROTOCOL_VERSION, plan=theirs)
         )
-    admission._check_protocol_and_config(
+    admission._check_name_and_config(
         pb.Hello(name="east", protocol=PROTOCOL_VERSION, plan=ours)
     )
