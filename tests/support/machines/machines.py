@@ -113,11 +113,15 @@ class Lab(ExitStack):
         names: of the machines; the first has the address NET.1, and so on.
         is_warm: whether hierfl's commands, and the nodes that `PYTHON` runs, are forks of processes
             that have imported PyTorch; see `lab_parent.py`.
+
+    Attributes:
+        release_python: the interpreter of another release that runs the lab's commands, or None.
     """
 
     def __init__(self, folder: Path, names: list[str], *, is_warm: bool = False) -> None:
         super().__init__()
         self.folder = folder
+        self.release_python: Path | None = None
         self._is_warm = is_warm
         self._mounts = [f"{_start_lab_parent()}:/srv/warm"] if is_warm else []
         _sweep()
@@ -165,6 +169,9 @@ class Lab(ExitStack):
         return new
 
     def _build_command(self, *arguments: str) -> list[str]:
+        if self.release_python is not None:
+            hierfl = ["env", "-u", "PYTHONPATH", str(self.release_python), "-P", "-m", "hierfl"]
+            return ["ip", "netns", "exec", self._netns, *hierfl, *arguments]
         if self._is_warm:
             return [str(warm_start.shell_python), str(COMMAND), self._netns, *arguments]
         return ["ip", "netns", "exec", self._netns, *command(*arguments)]
