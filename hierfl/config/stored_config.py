@@ -61,8 +61,9 @@ def describe_release_changes(folder: Path) -> str:
     if release == __version__:
         return ""
     description = f"hierfl {release} created this run, but the installed version is {__version__}"
+    description += ", which may train by other rules"
     if changes := describe_reader_changes(_read_as_stored(folder)):
-        description += f", in which {changes}"
+        description += f", and in which {changes}"
     return f"{description}. If the data are unchanged, replay it with hierfl {release}."
 
 
