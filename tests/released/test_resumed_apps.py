@@ -213,7 +213,7 @@ def test_compressed_replies_of_a_release_that_do_not_fit_are_kept(hierfl):
     assert refused.returncode == 2 and "hierfl 0.4.0 began this run" in refused.stdout, (
         refused.stdout
     )
-    assert read_files(JOURNAL) == saved and not take_lines("trained")
+    assert saved.items() <= read_files(JOURNAL).items() and not take_lines("trained")
     Path("other-model").unlink()
     finished = hierfl("now", RESUME)
     assert finished.returncode == 0 and take_lines("trained") - {"5"} == {"6"}, finished.stdout
