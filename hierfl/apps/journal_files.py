@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hierfl.errors import IncompatibleReleaseError
-from hierfl.migrate.journal import read_format_1
+from hierfl.migrate.journal import UNNUMBERED_FORMAT, read_unnumbered_file
 from hierfl.process.replace_file import replace_file, sync_files
 from hierfl.version import __version__
 
@@ -148,7 +148,7 @@ class JournalFiles:
             line = file.readline(_MAX_FIRST_LINE_BYTES)
         match = _FIRST_LINE_PATTERN.match(line)
         if match is None:
-            return EntryHeader(1, "")
+            return EntryHeader(UNNUMBERED_FORMAT, "")
         header = EntryHeader(int(match[1]), match[2].decode())
         if header.format > JOURNAL_FORMAT:
             raise IncompatibleReleaseError(
@@ -168,8 +168,8 @@ class JournalFiles:
         path = self.get_path(number)
         stored_format = self.read_header(number).format
         try:
-            if stored_format == 1:
-                return StoredEntry(stored_format, b"", read_format_1(path))
+            if stored_format == UNNUMBERED_FORMAT:
+                return StoredEntry(stored_format, b"", read_unnumbered_file(path))
             locations = _read_table(path)
             note, *parts = self._read_parts(locations)
         except (OSError, ValueError):

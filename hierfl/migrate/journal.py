@@ -37,6 +37,9 @@ from typing import Any, NamedTuple
 
 from hierfl.errors import IncompatibleReleaseError
 
+UNNUMBERED_FORMAT = 1
+"""The format of a file whose first line names none."""
+
 _LAST_FORMAT_WITH_MARKERS = 2
 
 _CHECKSUM_BYTES = 32
@@ -94,7 +97,7 @@ class SavedExchange(NamedTuple):
     senders: Set[tuple[int, str]]
 
 
-def read_format_1(file: Path) -> memoryview:
+def read_unnumbered_file(file: Path) -> memoryview:
     """Return the data of a file whose first line names no format.
 
     Raises:

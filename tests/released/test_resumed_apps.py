@@ -179,6 +179,21 @@ def test_a_run_that_has_been_continued_is_resumed_again(hierfl, release, feature
     assert take_lines("trained") - {"5"} == {"6"} and before <= take_lines("models")
 
 
+@pytest.mark.parametrize("release", ["0.1.0", "0.4.0"])
+def test_the_messages_that_a_release_has_repeated_for_restarted_nodes_are_replayed(hierfl, release):
+    write_topology("OneBit")
+    Path("power-cut").write_text("3")
+    hierfl(release, "run tree.yaml --out run")
+    Path("power-cut").write_text("5")
+    take_lines("models")
+    hierfl(release, RESUME)
+    assert "5" in take_lines("trained")
+    before = {line for line in take_lines("models") if line[0] < "5"}
+    resumed = hierfl("now", RESUME)
+    assert resumed.returncode == 0, resumed.stdout
+    assert take_lines("trained") - {"5"} == {"6"} and before <= take_lines("models")
+
+
 def test_a_restarted_cloud_goes_on_with_nodes_that_have_kept_their_arrays(hierfl):
     write_topology("OneBit relay")
     done = hierfl("now", "run tree.yaml --out run --set restart=always")
