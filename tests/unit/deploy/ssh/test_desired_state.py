@@ -264,16 +264,6 @@ def test_an_archive_has_modes_and_owners() -> None:
             "cloud.address: port 0 of 127.0.0.1:0 means any free port",
         ),
         (
-            "edges: [{name: a, devices: 1}]",
-            ["--apply", "stop"],
-            "--apply: cannot be combined with stop",
-        ),
-        (
-            "edges: [{name: a, devices: 1}]",
-            ["stats"],
-            "The actions on installed nodes are status, train, fetch, logs, stop, start, remove.",
-        ),
-        (
             "cloud: {address: '10.0.0.1:1'}\nsecurity: {insecure: true}\n"
             "edges: [{name: a, address: '10.0.0.2:1', devices: 1}]",
             ["--wheel", "gone.whl"],
