@@ -172,7 +172,7 @@ def test_a_step_fails_when_those_that_it_needs_have_been_gone_for_too_long(full:
     full.roster.disconnected("n3")
     full.wait(TIMEOUT_S)
     assert not full.wires.over
-    full.roster["n3"].lost_at = time.monotonic() - 100
+    full.roster["n3"].member.since = time.monotonic() - 100
     full.wait(TIMEOUT_S)
     assert [*map(str, full.wires.over)] == ["n3 did not answer within 100 s"]
 

@@ -238,7 +238,7 @@ def test_a_growing_log_is_reported_in_few_calls_on_one_connection(config, monkey
         with wait_in_thread(config, link, count_rows=lambda: next(rows, 300), rows_step=100):
             until(lambda: waiting.count_new_rows() == 300)
         assert wire.heard.count(b"the-process") < 25
-        assert wire.heard.count(b"PRI * HTTP/2.0") == wire.heard.count(b'algorithm.lr"') == 1
+        assert wire.heard.count(b"PRI * HTTP/2.0") == wire.heard.count(b'algorithm.name"') == 1
 
 
 @pytest.fixture
