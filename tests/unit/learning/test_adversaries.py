@@ -25,16 +25,16 @@ def gradient(*faults: str) -> np.ndarray:
 def test_lies_are_made_of_the_truth_or_of_noise() -> None:
     truth = gradient()
     assert truth.any()
-    assert np.array_equal(gradient("faults.shout=[east-0]"), truth)
+    assert np.array_equal(gradient("faults.scaled_sign_flip=[east-0]"), truth)
     assert np.array_equal(gradient("faults.sign_flip=[east-1]"), -truth)
-    assert np.array_equal(gradient("faults.shout=[east-1]"), np.float32(-10) * truth)
+    assert np.array_equal(gradient("faults.scaled_sign_flip=[east-1]"), np.float32(-10) * truth)
     noise = gradient("faults.random_vote=[east-1]")
     assert abs(np.corrcoef(noise, truth)[0, 1]) < 0.2 and noise.std() == pytest.approx(1, abs=0.1)
 
 
 def test_nobody_lies_in_two_ways() -> None:
     with pytest.raises(ConfigError, match="the same device 'east-0'"):
-        load_config(None, ["faults.shout=[east-0]", "faults.sign_flip=[east-0]"])
+        load_config(None, ["faults.scaled_sign_flip=[east-0]", "faults.sign_flip=[east-0]"])
 
 
 def test_label_flipping_gives_the_gradient_of_the_flipped_labels() -> None:
