@@ -48,7 +48,7 @@ def measure_pause(fault: str, after: float, heartbeat: float) -> str:
         out = Path(folder)
         command = [sys.executable, "-m", "hierfl", "run", "--out", folder]
         for text in (
-            *("data.dataset=digits", "model=mlp", "algorithm.rounds=1000000"),
+            *("data.dataset=digits", "model=mlp", "algorithm.rounds=1000000", "restart=never"),
             *(f"failover.after={after}", f"quorum.heartbeat={heartbeat}"),
         ):
             command += ["--set", text]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 import shutil
@@ -195,7 +196,7 @@ def run_flower_engine(
         threading.Thread(
             target=_register_and_announce, args=(home, links, nodes, admissions), daemon=True
         ).start()
-        ProcessSupervisor(processes, restart=True, endless=True).run(commands)
+        ProcessSupervisor(processes, max_restarts=math.inf, endless=True).run(commands)
 
 
 def _register_and_announce(

@@ -329,12 +329,12 @@ def _check_no_machine_lost(config: Config, machines: Sequence[SlurmMachine]) -> 
     An edge cannot be restarted elsewhere, at another address, so all nodes are placed anew.
     """
     if lost := {*machines} - {*slurm.list_job_machines()}:
-        if config.restart == "always":
+        if config.restart != "never":
             raise MachineLostError
         lost_names = ", ".join(sorted(machine.name for machine in lost))
         raise RunFailed(
             f"job {slurm.get_job_id()} has lost {lost_names}",
-            "Set `restart: always` to let a run continue on the remaining machines.",
+            "Remove `restart: never` to let a run continue on the remaining machines.",
         )
 
 

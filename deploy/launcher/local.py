@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 
 from hierfl.cloud.views.base import View
@@ -25,6 +26,7 @@ from hierfl.deploy.launcher.job import (
 )
 from hierfl.deploy.launcher.supervisor import NodePlacement, ProcessSupervisor
 from hierfl.file_names import RunFiles
+from hierfl.limits import MAX_NODE_RESTARTS
 from hierfl.membership.policy import can_fail_over, can_run_without
 from hierfl.process import slurm
 from hierfl.process.core_shares import build_share_environment
@@ -44,6 +46,8 @@ CommandBuilder = Callable[[str, str, Sequence[str]], Sequence[str]]
 
 PlacementFactory = Callable[[Config, Path], AbstractContextManager[NodePlacement]]
 """A function (config, run folder) -> a context manager that yields the nodes' placement."""
+
+_MAX_RESTARTS_BY_POLICY = {"never": 0, "on-failure": MAX_NODE_RESTARTS, "always": inf}
 
 
 def run_local(
@@ -105,7 +109,6 @@ def run_local(
 
     earlier_model_time = _read_model_time(out)  # a finished run can be extended
     write_job_marker(out)
-    restart = config.restart == "always"
     with slurm.requeue_at_time_limit():
         # Repeats only if a Slurm job has lost a machine: all nodes are then placed anew.
         while True:
@@ -117,7 +120,7 @@ def run_local(
             ):
                 supervisor = ProcessSupervisor(
                     started,
-                    restart=restart,
+                    max_restarts=_MAX_RESTARTS_BY_POLICY[config.restart],
                     check=placement.check,
                     can_go_on=partial(can_go_on, placement.config),
                     can_survive_kill=partial(_can_fail_over, placement.config),

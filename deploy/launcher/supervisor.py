@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -70,7 +71,7 @@ class ProcessSupervisor:
 
     Args:
         processes: starts and stops the nodes.
-        restart: whether a node that dies is restarted; otherwise its death ends the run.
+        max_restarts: how often each node is restarted; a further death ends the run.
         endless: whether the processes are services, for which exit code 0 also counts as dying.
         check: called before a node is restarted or reported as failed; an exception from this
             function ends the run instead.
@@ -85,7 +86,7 @@ class ProcessSupervisor:
         self,
         processes: ProcessManager,
         *,
-        restart: bool,
+        max_restarts: float,
         endless: bool = False,
         check: Callable[[], None] = lambda: None,
         can_go_on: Callable[[Collection[str]], bool] = lambda dead: False,
@@ -96,7 +97,8 @@ class ProcessSupervisor:
         self._dead: dict[str, str] = {}  # the role by process name
         self._check = check
         self._processes = processes
-        self._restart = restart
+        self._max_restarts = max_restarts
+        self._restarts: Counter[str] = Counter()
         self._endless = endless
         self._timers = scheduler()
         self._restart_delays: dict[str, float] = {}
@@ -138,13 +140,15 @@ class ProcessSupervisor:
 
     def _handle_exit(self, process: ManagedProcess) -> None:
         code = process.exit_code
-        is_final = code and (not self._restart or _is_permanent_failure(process))
+        has_restarts_left = self._restarts[process.command.name] < self._max_restarts
+        may_restart = has_restarts_left and not _is_permanent_failure(process)
+        is_final = code and not may_restart
         dead = {*self._dead, process.command.name}
         was_killed = code not in _REPORTED_EXIT_CODES
         if is_final and (self._can_go_on(dead) or (was_killed and self._can_survive_kill(dead))):
             self._continue_without_process(process)
         elif (code == 0 and not self._endless) or (
-            code == ParentFailed.exit_code and not self._restart
+            code == ParentFailed.exit_code and not may_restart
         ):
             # The node has only followed its parent. Wait for the parent's exit, which either ends
             # the run normally or reports the real cause.
@@ -152,7 +156,7 @@ class ProcessSupervisor:
             if code == 0:
                 grace_s = compute_exit_grace_s(len(self._processes.running), os.cpu_count() or 1)
             self._timers.enter(grace_s, 0, self._fail_run, (process,))
-        elif not self._restart or _is_permanent_failure(process):
+        elif not may_restart:
             self._fail_run(process)
         else:
             self._check()
@@ -170,6 +174,7 @@ class ProcessSupervisor:
 
     def _schedule_restart(self, process: ManagedProcess) -> None:
         command = process.command
+        self._restarts[command.name] += 1
         first_delay, max_delay = RESTART_BACKOFF_RANGE_S
         if monotonic() - process.started_at > BACKOFF_RESET_S:
             self._restart_delays.pop(command.name, None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -58,7 +59,8 @@ def measure_load(load: LoadTestSettings, folder: Path) -> tuple[LoadTestLogs, Lo
         # JSON, which the processes parse faster than YAML.
         text = replace_config_values(config, addresses).model_dump_json()
         (folder / "config.json").write_text(text, encoding="utf-8")
-        ProcessSupervisor(processes, restart=load.kill is not None).run([*map(command, names)])
+        max_restarts = 0 if load.kill is None else math.inf
+        ProcessSupervisor(processes, max_restarts=max_restarts).run([*map(command, names)])
     measured = LoadTestLogs(load, folder / "meters")
     return measured, measured.compute_results(count_usable_cores(), ram)
 

@@ -102,7 +102,9 @@ class Config(ConfigSection):
         name: the federation's name, also in the names of containers and model folders.
         seed: the seed of all random numbers.
         runtime: `process` starts a process per node, `memory` runs all nodes in one, without links.
-        restart: with `always`, nodes that have died are started again.
+        restart: whether a node that has died is started again: up to 4 times in a run
+            (`on-failure`), without a limit (`always`), or `never`. A node whose configuration is
+            wrong (exit code 2) is never started again.
         folder: the base of relative paths, and the location of your own modules; null: the folder
             of the topology file. Relative paths in command-line options start at the current
             folder.
@@ -167,7 +169,7 @@ class Config(ConfigSection):
     name: NodeName = "demo"
     seed: Annotated[Int, Field(ge=0, lt=2**63)] = 1
     runtime: Literal["process", "memory"] = "process"
-    restart: Literal["never", "always"] = "never"
+    restart: Literal["on-failure", "always", "never"] = "on-failure"
     folder: ConfigPath | None = None
     app: Annotated[App | None, BeforeValidator(_expand_app_shorthand)] = None
     task: NonEmptyText = "classification"

@@ -217,7 +217,8 @@ def _keep_experiment_settings(config: Config, experiment: Path) -> Config:
 def _flatten_config(config: Config) -> dict[str, Any]:
     """Return all keys of a configuration that can change a result, with their values."""
     return flatten_to_dotted_keys(
-        make_paths_absolute(config).model_dump(mode="json", exclude={"folder"}), in_lists=False
+        make_paths_absolute(config).model_dump(mode="json", exclude={"folder", "restart"}),
+        in_lists=False,
     )
 
 

@@ -81,10 +81,10 @@ def test_a_strategy_waits_for_no_more_nodes_than_there_are(older: bool, tmp_path
 
 
 @contextmanager
-def stuck(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
+def stuck(tmp_path: Path, *options: str) -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
     """Start an app whose nodes do not answer; yield the launcher and all that it has started."""
     app = write_app(tmp_path / "app", STUCK)
-    with started("flower", "run", str(app), "--nodes", "2", cwd=tmp_path) as launcher:
+    with started("flower", "run", str(app), "--nodes", "2", *options, cwd=tmp_path) as launcher:
         line_with(launcher, "asking")
         below = descendants(launcher.pid)
         # The ServerApp and two nodes; on Linux also the warm process, and its fork for the app.
@@ -121,7 +121,7 @@ def test_a_killed_launcher_leaves_nobody_behind(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_dead_node_ends_the_run_and_is_named(tmp_path: Path) -> None:
-    with stuck(tmp_path) as (launcher, below):
+    with stuck(tmp_path, "--set=restart=never") as (launcher, below):
         commands = {pid: Path(f"/proc/{pid}/cmdline").read_bytes() for pid in below}
         (victim,) = [pid for pid, command in commands.items() if b"node-1" in command]
         (log,) = tmp_path.glob("runs/*/logs/node-1.log")

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(4 * LIMIT_S)]
 
 SHORT_RETRIES = "\nfrom hierfl.process import retry\nretry.RETRY_TIMEOUT_S = 1\n"
 SOURCE = Path(ending_app.__file__).read_text() + SHORT_RETRIES
-RUN = ["flower", "run", "app", "--nodes=2"]
+RUN = ["flower", "run", "app", "--nodes=2", "--set=restart=never"]
 
 SAVED_ROUNDS = {"before": 0, "during": FAULTY_ROUND - 1, "after": ROUNDS}
 CODES_AND_CAUSES = {

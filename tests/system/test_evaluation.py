@@ -26,7 +26,7 @@ def test_all_rounds_pass_while_the_first_is_evaluated_and_the_cloud_is_killed(
     def last_round() -> bool:
         return any((out / "checkpoints").glob(f"*/cloud.{ROUNDS + 1}.state"))
 
-    with started("run", *sets, "--out", str(out), EVALUATE=str(go)) as run:
+    with started("run", *sets, "--set=restart=never", "--out", str(out), EVALUATE=str(go)) as run:
         wait_until(last_round)
         assert not metrics(out)
         cloud = next(pid for pid, text in nodes(out).items() if "--name cloud " in f"{text} ")

@@ -59,8 +59,8 @@ def test_hierfl_run_goes_on_when_an_edge_is_killed(tmp_path: Path) -> None:
     topology = tmp_path / "tree.yaml"
     topology.write_text(
         "edges: [{name: east, devices: [a]}, {name: west, devices: [b]}]\n"
-        "failover: {after: 1}\nreach: {a: [west, east]}\nhosts: {both: [a, b]}\n"
-        "algorithm: {name: ef-lion, rounds: 40}\ntask: paced:Paced\n"
+        "failover: {after: 1}\nallowed_edges: {a: [west, east]}\nhosts: {both: [a, b]}\n"
+        "algorithm: {name: ef-lion, rounds: 40}\ntask: paced:Paced\nrestart: never\n"
     )
     (tmp_path / "paced.py").write_text(PACED_TASK)
     (tmp_path / "slow").touch()

@@ -20,7 +20,7 @@ TREE = [
     *TINY,
     *("--set", f"algorithm.rounds={ROUNDS}", "--set", "quorum.heartbeat=2"),
     *("--set", "edges=[{name: east, devices: 2, min_devices: 1}, {name: west, devices: 1}]"),
-    *("--set", "cloud.min_edges=1"),
+    *("--set", "cloud.min_edges=1", "--set", "restart=never"),
 ]
 
 

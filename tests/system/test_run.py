@@ -166,7 +166,7 @@ def test_however_the_launcher_ends_no_process_is_left(how: signal.Signals, tmp_p
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["west-1", "east", "cloud"])
 def test_a_node_that_dies_ends_the_run_and_is_named(name: str, tmp_path: Path) -> None:
-    with started("run", *TINY, *LONG, "--out", str(tmp_path)) as run:
+    with started("run", *TINY, *LONG, "--set", "restart=never", "--out", str(tmp_path)) as run:
         line_with(run, "accuracy")
         left = nodes(tmp_path)
         victim = next(pid for pid, text in left.items() if f"--name {name} " in f"{text} ")

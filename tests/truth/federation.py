@@ -316,7 +316,9 @@ def _run_processes(config: Config, out: Path, problem: Problem, launchers: Launc
 
     def launch(resume: bool, action: Any) -> None:
         with claim_run_folder(config, out, resume=resume, nodes=config.tree.roles):
-            run_local(config, out=out, processes=manager, view=_OnRound(action), quiet=True)
+            # The nodes that a case kills must stay away.
+            unrestarted = config.model_copy(update={"restart": "never"})
+            run_local(unrestarted, out=out, processes=manager, view=_OnRound(action), quiet=True)
 
     def count_voters() -> list[int]:
         return [sum(line["quorum"].values()) for line in hierfl.load_run(out).metrics]

@@ -19,6 +19,7 @@ from hierfl.deploy.ssh.inventory import HostInventory, HostPaths, InventoryHost
 from hierfl.deploy.ssh.units import SystemdUnit, format_folder_settings, format_sandbox_settings
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
+from hierfl.limits import MAX_NODE_RESTARTS
 from hierfl.process.program import LEDGER_FOLDER_VARIABLE, RUN_SECRET_VARIABLE
 from hierfl.tls.authority import CA_VALIDITY_DAYS, make_certificates
 from hierfl.units import join_names
@@ -28,9 +29,6 @@ FOLDER_SUFFIX = "-trials"
 
 FIRST_PORT = 4700
 """Parents without an address get the ports from this one on."""
-
-MAX_STARTS = 5
-"""With `restart: always`, how often a node is started; nobody may be watching an endless loop."""
 
 MIN_SYSTEMD_VERSION = 240
 """The first version with `Type=exec` and `StandardOutput=append:`."""
@@ -215,10 +213,10 @@ ReadWritePaths={folder.path}
     yield from (line for line in lines.splitlines() if not line.startswith("#"))
     if ledgers := get_ledger_folder(config, host):
         yield f"Environment={LEDGER_FOLDER_VARIABLE}={ledgers}"
-    if config.restart == "always":
+    if config.restart != "never":
         yield "Restart=on-failure"
         yield "RestartSec=1"
         # As in `hierfl run`: a wrong configuration, or a cloud that has given up the run.
         yield f"RestartPreventExitStatus={'1 2' if unit.role == CLOUD else '2'}"
         yield "StartLimitIntervalSec=1d"
-        yield f"StartLimitBurst={MAX_STARTS}"
+        yield f"StartLimitBurst={1 + MAX_NODE_RESTARTS}"

@@ -2,7 +2,6 @@
 
 TOPOLOGY = """
 task: "sleeping:SleepingTask"
-restart: always
 algorithm: {name: ef-lion, rounds: 12}
 quorum: {devices: 0.6, late: count}
 edges: [{name: east, devices: [fast-1, fast-2, slow]}]

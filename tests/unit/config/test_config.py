@@ -44,7 +44,7 @@ def test_the_defaults() -> None:
         folder: null
         seed: 1
         runtime: process
-        restart: never
+        restart: on-failure
         app: null
         task: classification
         model: cnn

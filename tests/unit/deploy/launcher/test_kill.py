@@ -54,7 +54,7 @@ def open_files(pid: int) -> list[Path]:
 
 @pytest.mark.slow
 def test_the_death_of_the_fork_server_ends_the_run(federation: Launch) -> None:
-    run = federation().up()
+    run = federation("restart=never").up()
     run.nodes["east-1"].order("stubborn")
     os.kill(run.nodes["west"].pid, signal.SIGSTOP)
     with ends_completely(run):

@@ -59,7 +59,7 @@ def test_nodes_that_linger_after_the_cloud_are_stopped(federation: Launch) -> No
 def test_a_node_that_fails_ends_the_run(
     federation: Launch, name: str, code: int, shown: str, expected: int
 ) -> None:
-    run = federation("name=hasty").up()
+    run = federation("restart=never", "name=hasty").up()
     run.nodes[name].order("complain what went wrong")
     run.nodes[name].order(f"exit {code}")
     status, _, stderr = run.end()
@@ -71,8 +71,20 @@ def test_a_node_that_fails_ends_the_run(
 
 
 @pytest.mark.medium
-def test_a_node_that_is_killed_ends_the_run(federation: Launch) -> None:
+def test_a_killed_node_is_restarted_four_times_and_then_ends_the_run(federation: Launch) -> None:
     run = federation().up()
+    for _ in range(4):
+        os.kill(run.nodes["west-2"].pid, signal.SIGKILL)
+        assert run.accept().name == "west-2"
+    os.kill(run.nodes["west-2"].pid, signal.SIGKILL)
+    status, _, stderr = run.end()
+    assert status == 1
+    assert "device west-2 ended with signal SIGKILL" in stderr
+
+
+@pytest.mark.medium
+def test_a_node_that_is_killed_ends_a_run_without_restarts(federation: Launch) -> None:
+    run = federation("restart=never").up()
     os.kill(run.nodes["west-2"].pid, signal.SIGKILL)
     status, _, stderr = run.end()
     assert status == 1
@@ -134,8 +146,9 @@ def test_a_dead_node_is_started_again(federation: Launch) -> None:
 
 
 @pytest.mark.medium
-def test_bad_configuration_is_not_tried_again(federation: Launch) -> None:
-    run = federation("restart=always").up()
+@pytest.mark.parametrize("restart", ["always", "on-failure"])
+def test_bad_configuration_is_not_tried_again(federation: Launch, restart: str) -> None:
+    run = federation(f"restart={restart}").up()
     run.nodes["east-1"].order("exit 2")
     assert run.end()[0] == 2
 
