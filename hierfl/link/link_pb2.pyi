@@ -466,18 +466,16 @@ class StrategyTraits(_message.Message):
     def __init__(self, weight_key: _Optional[str] = ..., per_model: _Optional[str] = ...) -> None: ...
 
 class OptimizerDecision(_message.Message):
-    __slots__ = ("ticket", "voters", "position", "notice", "masks_zeros")
+    __slots__ = ("ticket", "voters", "position", "notice")
     TICKET_FIELD_NUMBER: _ClassVar[int]
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     NOTICE_FIELD_NUMBER: _ClassVar[int]
-    MASKS_ZEROS_FIELD_NUMBER: _ClassVar[int]
     ticket: int
     voters: int
     position: int
     notice: str
-    masks_zeros: bool
-    def __init__(self, ticket: _Optional[int] = ..., voters: _Optional[int] = ..., position: _Optional[int] = ..., notice: _Optional[str] = ..., masks_zeros: _Optional[bool] = ...) -> None: ...
+    def __init__(self, ticket: _Optional[int] = ..., voters: _Optional[int] = ..., position: _Optional[int] = ..., notice: _Optional[str] = ...) -> None: ...
 
 class SignedKey(_message.Message):
     __slots__ = ("key", "signature", "certificate")
