@@ -140,8 +140,8 @@ def detach_from_machine() -> None:
     def refuse_socket(*arguments: object) -> None:
         raise AssertionError("a simulated node has used a real socket")
 
-    def store_dated_config(config: Config, file: Path, stored: dict) -> None:
-        store_config(config, file, stored)
+    def store_dated_config(config: Config, file: Path, *release: str) -> None:
+        store_config(config, file, *release)
         os.utime(file, (time.time(), time.time()))  # `repeat` counts from this date
 
     store_config = resolve_name("hierfl.runs.folder._store_config")

@@ -194,19 +194,13 @@ class StreamCall:
         deliver = partial(asyncio.get_running_loop().call_soon_threadsafe, self._packets.put_nowait)
         self._endpoint = channel.open_call(method, deliver, metadata)
 
-    async def initial_metadata(self) -> tuple:
-        packet = await self._packets.get()
-        if isinstance(packet, tuple):
-            return packet
-        self._packets.put_nowait(packet)  # a call that fails early has only its status
-        return ()
-
     async def write(self, data: bytes) -> None:
         self._endpoint.send(bytes(data))
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         while not isinstance(packet := await self._packets.get(), Status):
-            yield packet
+            if isinstance(packet, bytes):  # the others are metadata
+                yield packet
         if packet.code() is not StatusCode.OK:
             raise packet
 
