@@ -31,23 +31,16 @@ FORMAT_VERSION = 9
 FIRST_RELEASE = "0.1.0"
 """The release of a stored file that names none."""
 
-_FORMAT_1_KEYS = {
-    "name",
-    "runtime",
-    "restart",
-    "folder",
-    "app",
-    "quorum",
-    "security",
-    "cloud",
-    "edges",
-    "notify",
-    "hosts",
-    "reach",
-    "links",
-    "metrics",
-}
-"""The keys by which a stored configuration of format 1, which has no number, is recognized."""
+_COMMON_KEYS = {"name", "runtime", "restart", "quorum", "security", "cloud", "edges", "reach"}
+
+_FORMAT_1_KEY_SETS = (
+    {*_COMMON_KEYS, "links", "folder", "app", "notify", "hosts", "metrics"},
+    {*_COMMON_KEYS, "links", "start_from", "downlink", "uplink", "channel", "faults"},
+)
+"""The keys by which a stored configuration of format 1, which has no number, is recognized.
+
+Those of the first set are in each run of 0.1.0, and those of the second in runs from before it.
+"""
 
 _CSV_KEY = "data.dataset.csv"
 _SOUND_KEY = "data.dataset.sound"
@@ -98,7 +91,7 @@ def migrate_config(
         ConfigError: if `format` is not a positive integer.
         IncompatibleReleaseError: if the configuration has a later format.
     """
-    if "format" not in tree and not tree.keys() >= _FORMAT_1_KEYS:
+    if "format" not in tree and not any(tree.keys() >= keys for keys in _FORMAT_1_KEY_SETS):
         return dict(tree)
     stored_format = tree.get("format", 1)
     check_format_number(stored_format, tree.get("release"), source)

@@ -6,7 +6,6 @@ import errno
 import os
 import random
 import shutil
-from collections.abc import Sequence
 from contextlib import closing, suppress
 from itertools import chain, repeat
 from pathlib import Path
@@ -14,7 +13,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
+from flwr.app import ArrayRecord, Message, RecordDict
 
 from hierfl.apps import journal_files
 from hierfl.apps.journal import RESERVED_BYTES, ReplyJournal, serialize_replies
@@ -22,33 +21,8 @@ from hierfl.apps.resume_notice import ResumeNotice
 from hierfl.apps.shared_grid import FlowerAppGrid
 from hierfl.apps.state_tracking import StateLedger
 from hierfl.errors import IncompatibleReleaseError, RunFailed
-from hierfl.link.flower_compat import ensure_task_identity, make_error_reply
 from hierfl.process import retry
-
-ARRAYS = ArrayRecord([np.arange(6, dtype=np.float32)])
-
-
-def asked(number: int, order: int = 1) -> list[Message]:
-    """What a strategy sends: one content for all nodes."""
-    ensure_task_identity(1)
-    content = RecordDict({"arrays": ARRAYS, "config": ConfigRecord({"server-round": number})})
-    return [Message(content, node, "train") for node in (1, 2)][::order]
-
-
-def answered(messages: list[Message]) -> list[Message]:
-    first, second = messages
-    return [Message(RecordDict({"arrays": ARRAYS}), reply_to=first), make_error_reply(second, "no")]
-
-
-def keep(journal: ReplyJournal, number: int, nodes: Sequence[int] = (1, 2)) -> None:
-    """Save the replies to `asked(number)`."""
-    journal.save_replies(
-        journal.start_hashing(asked(number)), serialize_replies(answered(asked(number))), nodes
-    )
-
-
-def recall(journal: ReplyJournal, number: int, order: int = 1) -> list[Message] | None:
-    return journal.recall_replies(journal.start_hashing(asked(number, order)))
+from tests.unit.apps.journal_exchanges import answered, asked, keep, recall
 
 
 def test_a_second_process_gets_the_same_replies_until_it_asks_for_another(tmp_path: Path) -> None:

@@ -114,6 +114,4 @@ def test_a_digest_mismatch_names_the_differing_keys() -> None:
         admission._check_name_and_config(
             pb.Hello(name="east", protocol=PROTOCOL_VERSION, plan=theirs)
         )
-    admission._check_name_and_config(
-        pb.Hello(name="east", protocol=PROTOCOL_VERSION, plan=ours)
-    )
+    admission._check_name_and_config(pb.Hello(name="east", protocol=PROTOCOL_VERSION, plan=ours))

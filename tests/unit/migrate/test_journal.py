@@ -22,7 +22,7 @@ from hierfl.flower.compression.uplink import RoundedUpdate, round_update
 from hierfl.flower.edges import node_metrics
 from hierfl.flower.wire import ONEBIT_RECORD_KEY
 from hierfl.link.flower_compat import ensure_task_identity
-from tests.unit.apps.test_journal import answered, asked, keep, recall
+from tests.unit.apps.journal_exchanges import answered, asked, keep, recall
 
 MARKERS = ("seed", "pushes", "decoded", "measured-steps", "deflated-bytes")
 MODEL = np.linspace(-1, 1, 4096, dtype=np.float32)

@@ -11,7 +11,7 @@ from hierfl.report.page import render_report
 from hierfl.runs import metric_keys
 from hierfl.runs.results import read_summary
 from hierfl.runs.status import read_status
-from tests.unit.runs.test_metric_keys import SHARED_KEYS, make_records, write_run
+from tests.unit.runs.metric_records import SHARED_KEYS, make_records, write_run
 
 
 @pytest.mark.some(2)

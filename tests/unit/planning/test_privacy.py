@@ -62,7 +62,7 @@ def by_hand(rate: float, noise: float, steps: int, delta: float, *whole: float) 
     ("rate", "noise", "steps"), [(0.01, 1.0, 600), (0.1, 2.5, 600), (0.02, 0.8, 3000)]
 )
 def test_epsilon_matches_a_manual_calculation(rate: float, noise: float, steps: int) -> None:
-    privacy = Privacy(epsilon=4, delta=1e-5, rate=rate)
+    privacy = Privacy(epsilon=4, delta=1e-5, sample_rate=rate)
     found, expected = (
         compute_spent_epsilon(privacy, noise, steps),
         by_hand(rate, noise, steps, 1e-5),
@@ -71,7 +71,7 @@ def test_epsilon_matches_a_manual_calculation(rate: float, noise: float, steps: 
 
 
 def test_without_sampling_epsilon_matches_the_gaussian_mechanism() -> None:
-    privacy = Privacy(epsilon=4, delta=1e-5, rate=1.0)
+    privacy = Privacy(epsilon=4, delta=1e-5, sample_rate=1.0)
     expected = min(
         50 * order / (2 * 100.0) + math.log1p(-1 / order) - math.log(1e-5 * order) / (order - 1)
         for order in range(2, 100)
@@ -81,7 +81,7 @@ def test_without_sampling_epsilon_matches_the_gaussian_mechanism() -> None:
 
 @pytest.mark.medium
 def test_the_noise_is_the_smallest_sufficient_multiplier() -> None:
-    privacy = Privacy(epsilon=2, delta=1e-5, rate=0.02)
+    privacy = Privacy(epsilon=2, delta=1e-5, sample_rate=0.02)
     found = find_min_noise_multiplier(privacy, 600)
     assert (
         compute_spent_epsilon(privacy, found, 600)

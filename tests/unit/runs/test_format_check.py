@@ -11,7 +11,7 @@ from hierfl.migrate.run_config import FORMAT_VERSION
 from hierfl.runs.model_choice import choose_model
 from hierfl.runs.results import load_run_result
 from hierfl.runs.status import read_status
-from tests.unit.runs.test_metric_keys import make_records, write_run
+from tests.unit.runs.metric_records import make_records, write_run
 
 LATER = json.dumps({"format": FORMAT_VERSION + 1, "release": "9.1"})
 

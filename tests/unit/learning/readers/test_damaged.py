@@ -50,4 +50,4 @@ def test_one_damaged_file_is_skipped_and_many_are_an_error(
     assert "data.max_damaged_share: 1" in str(caught.value.hint) and f"0.{kind}" in str(
         caught.value.hint
     )
-    assert load_node_data(config(KINDS[kind], task=task, damaged=1.0), "b").remarks
+    assert load_node_data(config(KINDS[kind], task=task, max_damaged_share=1.0), "b").remarks

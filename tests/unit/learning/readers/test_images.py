@@ -48,7 +48,9 @@ def test_damaged_images_are_left_out_and_counted(
     standardize: str | None, config: Make, images: None, tmp_path: Path
 ) -> None:
     damage(tmp_path / "a" / "dog", "0.png", "1.png")  # empty, and cut off
-    few = config({"images": {}}, transforms=[RESIZE], standardize=standardize, damaged=0.4)
+    few = config(
+        {"images": {}}, transforms=[RESIZE], standardize=standardize, max_damaged_share=0.4
+    )
     held = load_node_data(few, "a")
     assert held.remarks == ("a: 2 of 6 images cannot be read",)
     assert len(held.require_train_samples()) == 4 and require_facts(held).examples == 4
@@ -63,7 +65,7 @@ def test_damaged_images_are_left_out_and_counted(
 def test_a_class_of_empty_images_is_counted(config: Make, images: None, tmp_path: Path) -> None:
     for file in (tmp_path / "a" / "dog").iterdir():
         file.write_bytes(b"")
-    held = load_node_data(config({"images": {}}, transforms=[RESIZE], damaged=1), "a")
+    held = load_node_data(config({"images": {}}, transforms=[RESIZE], max_damaged_share=1), "a")
     assert held.remarks == ("a: 3 of 6 images cannot be read",)
     for file in (tmp_path / "a" / "cat").iterdir():
         file.write_bytes(b"")
