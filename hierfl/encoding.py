@@ -1,8 +1,8 @@
 """Decodes users' text files, and converts paths to valid text.
 
 charset_normalizer lists the readings that some bytes allow. Its ranking of them is made for prose:
-in a table of numbers and units, it can prefer a wrong reading. So a reading is taken only if it is
-unambiguous. All other text counts as UTF-8, and its reader reports the bytes that are not.
+in a table of numbers and units, it takes Polish or Turkish for Western text. So a reading is taken
+only if it is the only one. Other bytes stay undecoded, and their reader names the key `encoding`.
 """
 
 import codecs
@@ -10,6 +10,7 @@ import math
 import os
 import re
 from collections.abc import Sequence
+from functools import cache
 
 from charset_normalizer import CharsetMatches, from_bytes
 
@@ -24,8 +25,15 @@ _LATIN_CODE_PAGES = ("cp1252", "cp1250", "cp1254")
 _START_BYTES = 4
 """The bytes of the longest byte order mark, and of one character in UTF-32."""
 
-_OPEN_END_PATTERN = re.compile(rb"[\xc0-\xff][\x80-\xbf]{0,2}\Z")
-"""Matches last bytes that can be the beginning of a character in UTF-8."""
+_UNDECODED = "[\udc80-\udcff]"
+
+_LATIN_BYTES_PATTERN = re.compile(
+    f"(?:(?<!{_UNDECODED})[\udc80\udca0-\udcff]|(?<=[a-z])[\udcdf-\udcff]{{2}})(?!{_UNDECODED})"
+)
+"""Matches one undecoded byte, or two in a word as in Größe; others can be Chinese or Japanese."""
+
+_OPEN_END_PATTERN = re.compile(f"[a-z]?{_UNDECODED}{{0,3}}\\Z")
+"""Matches the end of a text to which `_LATIN_BYTES_PATTERN` may apply once more text follows."""
 
 
 def _list_readings(data: bytes, encodings: Sequence[str]) -> CharsetMatches:
@@ -52,66 +60,53 @@ def detect_unicode_encoding(first_bytes: bytes) -> str:
     return UTF_8
 
 
-def detect_code_page(data: bytes) -> str:
-    r"""Return cp1252 if the bytes are unambiguous Western Windows text, and otherwise UTF-8.
-
-    >>> [detect_code_page(word.encode("cp1250")) for word in ("Größe", "Łódź")]
-    ['cp1252', 'utf-8-sig']
-    """
-    # One character of UTF-8 decides, since a power cut or a noisy cable may have damaged others.
-    if data.isascii() or not data.decode("utf-8", "ignore").isascii():
-        return UTF_8
-    # Chinese and Japanese characters can look like two Latin letters or signs. Most Japanese ones
-    # begin with a byte of this range; without one, "März" would pass for Japanese.
-    encodings = [*_LATIN_CODE_PAGES, "gb2312"]
-    if re.search(rb"[\x81-\x9f]", data):
-        encodings.append("shift_jis")
-    # The library examines only a few places of a long text, which numbers would fill.
-    words = {word for word in re.findall(rb"[A-Za-z\x80-\xff]+", data) if not word.isascii()}
-    best = _list_readings(b" ".join(sorted(words)), encodings).best()
-    if best is not None and {*_LATIN_CODE_PAGES} <= {*best.could_be_from_charset}:
-        return "cp1252"
-    return UTF_8
+@cache
+def _decode_latin_bytes(undecoded: str) -> str:
+    """Return the letters that some bytes are in all `_LATIN_CODE_PAGES`; else the same bytes."""
+    for reading in _list_readings(undecoded.encode(errors="surrogateescape"), _LATIN_CODE_PAGES):
+        if {*_LATIN_CODE_PAGES} <= {*reading.could_be_from_charset}:
+            return str(reading)
+    return undecoded
 
 
 class DetectingDecoder(codecs.IncrementalDecoder):
     """Decodes a text of unknown encoding, piece by piece.
 
-    The first bytes tell UTF-16 and UTF-32. In other texts, the first byte that is not ASCII can
-    come at any time, so each piece is detected by itself. A byte that cannot be decoded there
-    becomes a surrogate, as with the error handler `surrogateescape`.
+    The first bytes tell UTF-8, UTF-16 or UTF-32. A byte that is not UTF-8 becomes the letter that
+    it is in all Latin code pages of Windows, and otherwise a surrogate, as with the error handler
+    `surrogateescape`. So a cell that cannot be read does not affect the other cells.
 
     Attributes:
-        has_windows_text: whether a piece has been read as cp1252.
+        has_windows_text: whether a byte has been read as cp1252.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.has_windows_text = False
-        self._has_start = False
-        self._wide_decoder: codecs.IncrementalDecoder | None = None
-        self._pending = b""
+        self._start = b""
+        self._decoder: codecs.IncrementalDecoder | None = None
+        self._open_end = ""
 
     def decode(self, piece: bytes, final: bool = False) -> str:  # type: ignore[override]
         """Return the text that the next bytes complete; `final` says that no more follow."""
-        data = self._pending + piece
-        self._pending = b""
-        if not self._has_start:
-            if len(data) < _START_BYTES and not final:
-                self._pending = data
+        if self._decoder is None:
+            self._start += piece
+            if len(self._start) < _START_BYTES and not final:
                 return ""
-            self._has_start = True
-            if (encoding := detect_unicode_encoding(data)) != UTF_8:
-                self._wide_decoder = codecs.getincrementaldecoder(encoding)("replace")
-        if self._wide_decoder is not None:
-            return self._wide_decoder.decode(data, final)
-        # Half a character of UTF-8 would pass for a letter of cp1252, so it waits for its rest.
-        if not final and (open_end := _OPEN_END_PATTERN.search(data[-_START_BYTES:])):
-            self._pending = open_end[0]
-            data = data.removesuffix(self._pending)
-        encoding = detect_code_page(data)
-        self.has_windows_text |= encoding != UTF_8
-        return data.decode(encoding, "surrogateescape")
+            piece = self._start
+            encoding = detect_unicode_encoding(piece)
+            errors = "surrogateescape" if encoding == UTF_8 else "replace"
+            self._decoder = codecs.getincrementaldecoder(encoding)(errors)
+        text = self._open_end + self._decoder.decode(piece, final)
+        self._open_end = ""
+        if not final and (open_end := _OPEN_END_PATTERN.search(text[-4:])):
+            self._open_end = open_end[0]
+            text = text.removesuffix(self._open_end)
+        if text.isascii():
+            return text
+        decoded = _LATIN_BYTES_PATTERN.sub(lambda found: _decode_latin_bytes(found[0]), text)
+        self.has_windows_text |= decoded != text
+        return decoded
 
 
 def format_path(path: str | os.PathLike[str]) -> str:

@@ -37,7 +37,13 @@ def test_short_texts_and_signs_are_not_taken_for_another_encoding(text, encoding
 
 
 def test_a_damaged_byte_does_not_change_the_letters_of_utf_8():
-    assert decode_in_pieces("°C\n1".encode() + b"\xe4\n", 100) == "°C\n1\udce4\n"
+    assert decode_in_pieces("°C\n1".encode() + b"\xe8\n", 100) == "°C\n1\udce8\n"
+
+
+@pytest.mark.parametrize("name", ["Température °C", "µS", "Maß", "créé", "Größe"])
+def test_an_ambiguous_cell_does_not_affect_the_others(tmp_path, name):
+    data = f"{name},word,note\n1,süß,Genève\n2,dry,„groß“\n".encode("cp1252")
+    assert read_words(tmp_path, data, features=(name, "word")) == {"dry", "süß"}
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
