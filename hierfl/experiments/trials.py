@@ -216,10 +216,10 @@ def _keep_experiment_settings(config: Config, experiment: Path) -> Config:
 
 def _flatten_config(config: Config) -> dict[str, Any]:
     """Return all keys of a configuration that can change a result, with their values."""
-    return flatten_to_dotted_keys(
-        make_paths_absolute(config).model_dump(mode="json", exclude={"folder", "restart"}),
-        in_lists=False,
-    )
+    # A stored `quorum.round_timeout` implies `wait_for_slow_edges` where that key is absent.
+    omitted: Any = {"folder": True, "restart": True, "quorum": {"wait_for_slow_edges"}}
+    plain = make_paths_absolute(config).model_dump(mode="json", exclude=omitted)
+    return flatten_to_dotted_keys(plain, in_lists=False)
 
 
 def list_setting_values(trials: Sequence[ExperimentTrial], key: str) -> list[str]:
