@@ -19,7 +19,6 @@ from hierfl.link.vote_counts import is_passing_note
 from hierfl.runs.result_warnings import ResultWarnings
 from hierfl.telemetry.progress import DeviceStates, VotesCounted
 
-# Users filter logs by this name.
 log = logging.getLogger(__name__)
 
 

@@ -6,8 +6,8 @@ its epsilon would be wrong.
 
 Only the cloud has the run's stored configuration; nodes that are started by hand read the user's
 topology. So a device names the keys that it leaves unset in the `options` of its
-`EnvironmentFingerprint`, the cloud names the values that only the stored run has, and parents
-compare the two.
+`EnvironmentFingerprint`, the cloud names the values of a run that another release began, and
+parents compare the two.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ from hierfl.config.boards import list_boards
 from hierfl.config.dotted_keys import find_key_section, is_key_unset, replace_config_values
 from hierfl.config.environment import UNSET_OPTION, EnvironmentFingerprint
 from hierfl.config.schema import Config
-from hierfl.config.stored_config import read_migrated_values, read_stored_config
+from hierfl.config.stored_config import read_run_release, read_stored_config
 from hierfl.raw_config import get_dotted_value
+from hierfl.version import __version__
 
 READER_KEYS = (
     "data.class_order",
@@ -84,12 +85,14 @@ def format_set_options(config: Config, topology: Config) -> str:
 
 
 def list_kept_settings(config: Config, folder: Path) -> dict[str, str]:
-    """Return the cloud's settings that the topology of the run in a folder lacks, by dotted key."""
-    return {
-        key: value
-        for key, value in read_migrated_values(folder, sorted(KEPT_KEYS)).items()
-        if getattr(*find_key_section(config, key), None) == value
-    }
+    """Return the cloud's set `KEPT_KEYS` if another release began the run in a folder; else {}.
+
+    The values of such a run may come from a migration, and so be missing from its topology.
+    """
+    if read_run_release(folder) == __version__:
+        return {}
+    values = {key: getattr(*find_key_section(config, key), None) for key in sorted(KEPT_KEYS)}
+    return {key: value for key, value in values.items() if value is not None}
 
 
 def list_unset_settings(

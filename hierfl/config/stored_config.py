@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any
 
 import yaml
 
@@ -20,7 +18,7 @@ from hierfl.migrate.run_config import (
     make_format_header,
     migrate_config,
 )
-from hierfl.raw_config import RawConfig, get_dotted_value
+from hierfl.raw_config import RawConfig
 from hierfl.version import __version__
 
 
@@ -34,20 +32,6 @@ def read_stored_config(folder: Path) -> RawConfig:
 def read_run_release(folder: Path) -> str:
     """Return the release that began the run in a folder; this release if there is no run."""
     return str(read_stored_config(folder).get("release", __version__))
-
-
-def read_migrated_values(folder: Path, keys: Iterable[str]) -> dict[str, Any]:
-    """Return the values that a migration gives to those of some dotted keys that a run left unset.
-
-    The topology of such a run does not have these values, although the run depends on them.
-    """
-    stored = _read_as_stored(folder)
-    migrated = read_stored_config(folder)
-    return {
-        key: value
-        for key in keys
-        if (value := get_dotted_value(migrated, key)) and not get_dotted_value(stored, key)
-    }
 
 
 def locate_last_description(folder: Path) -> Path:

@@ -57,8 +57,8 @@ def check_resumable(
     store = CheckpointStore(folder / RunFiles.CHECKPOINTS, CLOUD)
     run = store.find_current_run()
     if run is None:
-        # Old checkpoints lie directly in this folder, without a subfolder for each run. Reading
-        # them raises IncompatibleReleaseError if this release cannot resume from them.
+        # A checkpoint outside a run's subfolder may have a format that this release does not read.
+        # It is then refused with IncompatibleReleaseError, and does not count as missing.
         RunCheckpoints(folder / RunFiles.CHECKPOINTS, CLOUD).list_valid_rounds()
         return _prepare_restart(store, folder, accept_loss)
     files = store.open_run(run)

@@ -33,7 +33,7 @@ edges: [{name: east, devices: 1}]
 def store_run(folder: Path, number: int) -> tuple[Config, EnvironmentFingerprint]:
     """Write a topology and its run; return the cloud's configuration and fingerprint."""
     (folder / "tree.yaml").write_text(TOPOLOGY)
-    stored = {"format": number, **yaml.safe_load(TOPOLOGY)}
+    stored = {"format": number, "release": "0.2.0", **yaml.safe_load(TOPOLOGY)}
     (folder / "config.yaml").write_text(yaml.safe_dump(stored))
     config = restore_kept_settings(load_config(folder / "tree.yaml"), folder)
     return config, EnvironmentFingerprint(options=list_kept_settings(config, folder))
@@ -62,6 +62,13 @@ def test_an_edge_needs_no_key_and_saves_those_of_readers(tmp_path: Path) -> None
     assert adopt_reader_settings(edge, cloud.to_text()).data.dataset == config.data.dataset
     unknown = EnvironmentFingerprint(options={"data.split": "unknown"})
     assert adopt_reader_settings(edge, unknown.to_text()) == edge
+
+
+def test_a_run_whose_file_was_written_again_still_holds_its_devices(tmp_path: Path) -> None:
+    config, cloud = store_run(tmp_path, 2)
+    (tmp_path / "config.yaml").write_text(config.to_yaml("0.2.0"))
+    assert list_kept_settings(config, tmp_path) == cloud.options
+    assert cloud.options["data.split"] == "shuffled"
 
 
 def test_a_node_may_choose_another_value_itself(tmp_path: Path) -> None:
