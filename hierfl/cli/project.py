@@ -22,13 +22,14 @@ from hierfl.quoting import escape_unprintable
 if TYPE_CHECKING:
     from hierfl.learning.data.readers.base import ReaderProposal
     from hierfl.scaffold.detect import DataChoices
+    from hierfl.scaffold.write import ProjectSettings
 
 data_sets = typer.Typer(help="Download data sets.", no_args_is_help=True)
 
 DATA_CHOICES = ("own", "digits", "fashion-mnist", "mnist", "cifar10")
 TASK_CHOICES = ("classification", "regression", "reconstruction", "segmentation", "next-token")
 MACHINE_CHOICES = ("one", "hosts")
-PRIVACY_CHOICES = ("secure-sum", "sign-dp")
+PRIVACY_CHOICES = ("secure-sum", "sign-dp", "none")
 
 NO_TARGET = "nothing"
 """The answer to the question for the target that chooses `reconstruction`."""
@@ -94,7 +95,8 @@ def init(
         typer.Option(
             click_type=click.Choice(PRIVACY_CHOICES),
             help="With secure-sum, edges get only sums of three or more devices; sign-dp needs "
-            "--epsilon.",
+            "--epsilon; with none, edges read each device's ballots. Default: secure-sum for your "
+            "own data on several machines, otherwise none.",
         ),
     ] = None,
     epsilon: Annotated[
@@ -102,7 +104,7 @@ def init(
         typer.Option(
             min=0.01,
             max=1000,
-            help="With --privacy, the budget of differential privacy, such as 4.",
+            help="With --privacy, the budget of differential privacy for each run, such as 4.",
         ),
     ] = None,
     boards: Annotated[
@@ -157,7 +159,7 @@ def init(
 
     Example: hierfl init garden --data /data/sensors --privacy secure-sum --epsilon 4
 
-    Example: hierfl init garden --data /data/sensors --boards --machines hosts
+    Example: hierfl init garden --data /data/sensors --boards --machines hosts --privacy none
     """
     from hierfl.scaffold.detect import DataChoices
     from hierfl.scaffold.site_settings import parse_hub, parse_repeat
@@ -191,12 +193,18 @@ def init(
     if found is not None and task != found.task:
         found = find_project_data(folder, source, replace(choices, task=task))
     chosen = found or (None if name == DATA_CHOICES[0] else name)
-    device_count = len(found.devices) if found else 0
-    edge_count = _ask_for_edge_count(edges, device_count, privacy)
-    devices_per_edge = _ask_for_devices_per_edge(devices, device_count)
     machines = _ask_if_missing(
         "On one machine, or on several hosts?", machines, "one", click.Choice(MACHINE_CHOICES)
     )
+    # Generated data count as the user's: on the hosts, the devices read their real folders.
+    is_masked_by_default = privacy is None and machines == "hosts" and not isinstance(chosen, str)
+    if is_masked_by_default:
+        privacy = "secure-sum"
+    elif privacy == "none":
+        privacy = None
+    device_count = len(found.devices) if found else 0
+    edge_count = _ask_for_edge_count(edges, device_count, privacy == "secure-sum" and not boards)
+    devices_per_edge = _ask_for_devices_per_edge(devices, device_count)
     project = ProjectSettings(
         folder,
         chosen,
@@ -211,11 +219,29 @@ def init(
         hub,
         schedule,
     )
+    if is_masked_by_default:
+        project = _ask_for_open_ballots(project)
     create_project(project)
 
 
+def _ask_for_open_ballots(project: ProjectSettings) -> ProjectSettings:
+    """Return the project without privacy if secure sums cannot work, and the user consents.
+
+    Only a terminal is asked. Without consent, `create_project` refuses the project.
+    """
+    from hierfl.scaffold.privacy_settings import OPEN_BALLOTS_RISK, find_masking_obstacle
+
+    obstacle = find_masking_obstacle(project.assign_devices(), project.boards)
+    if obstacle is None or not sys.stdin.isatty():
+        return project
+    print(f"{obstacle.reason.capitalize()}. Without them, {OPEN_BALLOTS_RISK}.")
+    if typer.confirm("Go on without secure sums?", default=False):
+        return replace(project, privacy=None)
+    return project
+
+
 def _check_privacy_options(privacy: str | None, epsilon: float | None) -> None:
-    if epsilon is not None and not (privacy and math.isfinite(epsilon)):
+    if epsilon is not None and (privacy in (None, "none") or not math.isfinite(epsilon)):
         raise ConfigError("--epsilon", "should be a number, with --privacy secure-sum or sign-dp")
     if epsilon is None and privacy == "sign-dp":
         raise ConfigError("--privacy", "sign-dp needs a budget, such as --epsilon 4")
@@ -299,9 +325,9 @@ def _ask_for_task(choices: DataChoices, default: str) -> str:
     return task
 
 
-def _ask_for_edge_count(given: int | None, found_devices: int, privacy: str | None) -> int:
+def _ask_for_edge_count(given: int | None, found_devices: int, is_masked: bool) -> int:
     """Return the number of edges; the default is 2, or 1 if the data have too few devices."""
-    min_for_two_edges = 6 if privacy == "secure-sum" else 4
+    min_for_two_edges = 6 if is_masked else 4
     default = 1 if 0 < found_devices < min_for_two_edges else 2
     count: int = _ask_if_missing("How many edges?", given, default, click.IntRange(1, 200))
     return count

@@ -1,15 +1,18 @@
-"""Chooses what `hierfl init --privacy` and `--epsilon` change in a new topology."""
+"""Chooses what secure sums and differential privacy change in a new topology."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from hierfl.config.data_section import Data
 from hierfl.config.sections import DEFAULT_DELTA, Privacy
 from hierfl.datastats.noisy_moments import count_needed_samples
+from hierfl.errors import ConfigError
 from hierfl.learning.data.noisy_facts import OTHER_COLUMNS
+from hierfl.limits import MIN_MASKED_BALLOTS
 from hierfl.planning.privacy import SCALING_SHARE, compute_share_noise
 from hierfl.runs.privacy_records import describe_protected_unit
 from hierfl.scaffold.detect import DetectedData
@@ -37,11 +40,54 @@ PRIVACY_COMMENTS = {
     "secure-sum": "An edge gets only sums of the votes, statistics and metrics of its devices.",
     "sign-dp": "Each device adds all the noise to its votes, statistics and metrics.",
 }
+MASKED_QUORUM_COMMENT = (
+    "A step waits up to 10 s for every device, and then goes on with 60% of those connected. A "
+    "device that is off is waited for once. An edge trains only while it has three devices, since "
+    "a secure sum needs so many."
+)
+OPEN_BALLOTS_RISK = "an edge reads each device's ballots, and can infer its labels"
 RANGES_WARNING = (
     "the devices have too few samples to find the scale of their columns under the noise, so "
     "privacy.ranges was rounded from the data. No noise protects these numbers: replace them by "
     "what you know of the sensors"
 )
+
+
+@dataclass(frozen=True)
+class MaskingObstacle:
+    """Why secure sums cannot work in a new federation.
+
+    Attributes:
+        reason: a clause for the user.
+        remedy: a sentence on how to get secure sums; "" if there is no way.
+    """
+
+    reason: str
+    remedy: str = ""
+
+
+def find_masking_obstacle(
+    devices_by_edge: Mapping[str, Sequence[str]], has_boards: bool
+) -> MaskingObstacle | None:
+    """Return what keeps the devices from masking their ballots; None if they can mask them."""
+    if has_boards:
+        return MaskingObstacle("secure sums do not work on boards")
+    sizes = [len(devices) for devices in devices_by_edge.values()]
+    if min(sizes) >= MIN_MASKED_BALLOTS:
+        return None
+    reason = f"secure sums need three devices at each edge, and one would have {min(sizes)}"
+    if edges := sum(sizes) // MIN_MASKED_BALLOTS:
+        return MaskingObstacle(reason, f"Give --edges {edges}, with the same devices.")
+    return MaskingObstacle(reason, "Add devices, or add noise: --privacy sign-dp --epsilon 4.")
+
+
+def check_ballots_can_be_masked(
+    kind: str | None, devices_by_edge: Mapping[str, Sequence[str]], has_boards: bool
+) -> None:
+    """Raise a ConfigError that names the remedies if `kind` is `secure-sum`, but cannot work."""
+    if kind == "secure-sum" and (obstacle := find_masking_obstacle(devices_by_edge, has_boards)):
+        opt_out = f"To do without, give --privacy none: {OPEN_BALLOTS_RISK}."
+        raise ConfigError("--privacy", obstacle.reason, f"{obstacle.remedy}\n{opt_out}".lstrip())
 
 
 def choose_noise_settings(epsilon: float, survey: DataSurvey) -> dict[str, Any]:
@@ -58,6 +104,16 @@ def choose_noise_settings(epsilon: float, survey: DataSurvey) -> dict[str, Any]:
     if survey.most_samples < SAMPLES_MARGIN * count_needed_samples(noise, len(survey.ranges)):
         keys["ranges"] = _round_ranges(survey.ranges)
     return keys
+
+
+def choose_privacy_comments(privacy: Mapping[str, Any]) -> dict[str, list[str]]:
+    """Return the comments that a section `privacy` brings, by the key above which they stand."""
+    comments = {"privacy": [PRIVACY_COMMENTS[privacy["kind"]]]}
+    if "ranges" in privacy:
+        comments["privacy"].append(f"Warning: {RANGES_WARNING}.")
+    if privacy["kind"] == "secure-sum":
+        comments["quorum"] = [MASKED_QUORUM_COMMENT]
+    return comments
 
 
 def adjust_training_to_noise(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -93,7 +149,10 @@ def describe_disclosures(data: DetectedData | str, topology: Mapping[str, Any]) 
             )
     if topology["task"] == "classification":
         place = f" in `{csv.target[0]}`" if csv and csv.target else ""
-        lines.append(f"the names of the classes{place} are disclosed to all nodes")
+        lines.append(
+            f"the names of the classes{place} are disclosed to all nodes, and an edge learns which "
+            "of them each device has"
+        )
     if "epsilon" in topology["privacy"]:
         lines.append(describe_protected_unit(section))
     return lines

@@ -17,7 +17,6 @@ from hierfl.config import make_config
 from hierfl.config.yaml_dialect import TopologyDumper, TopologyLoader
 from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.data.readers.images import ImageReader
-from hierfl.limits import MIN_MASKED_BALLOTS
 from hierfl.quoting import (
     escape_markdown,
     escape_unprintable,
@@ -38,10 +37,11 @@ from hierfl.scaffold.data_settings import (
 from hierfl.scaffold.decisions import print_decisions
 from hierfl.scaffold.detect import DataChoices, DetectedData, detect_data, sanitize_node_name
 from hierfl.scaffold.privacy_settings import (
-    PRIVACY_COMMENTS,
     RANGES_WARNING,
     adjust_training_to_noise,
+    check_ballots_can_be_masked,
     choose_noise_settings,
+    choose_privacy_comments,
     describe_disclosures,
 )
 from hierfl.scaffold.samples import generate_sample_files
@@ -169,13 +169,13 @@ def create_project(project: ProjectSettings) -> None:
     """Write a federation's files, and print the next commands.
 
     Raises:
-        ConfigError: if the task cannot use the data, a file exists already, or the folder cannot be
-            written to.
+        ConfigError: if the task cannot use the data, secure sums cannot work, a file exists
+            already, or the folder cannot be written to.
     """
     folder = project.folder
     data = project.data
     _check_task_fits_data(data, project.task)
-    _check_clusters_hide_votes(project)
+    check_ballots_can_be_masked(project.privacy, project.assign_devices(), project.boards)
     written = _list_project_files(project)
     if existing := [name for name in written if (folder / name).exists()]:
         raise ConfigError("NAME", f"{folder / existing[0]} exists already", "Nothing was written.")
@@ -229,18 +229,6 @@ def _print_next_commands(folder: Path, readme: str) -> None:
         print(f"  cd {quote_shell_path(folder)}")
     for line in re.findall("^hierfl .*", first_run, re.M):
         print(f"  {line}")
-
-
-def _check_clusters_hide_votes(project: ProjectSettings) -> None:
-    """With `secure-sum`, raise a ConfigError if an edge has fewer than three devices."""
-    sizes = [len(devices) for devices in project.assign_devices().values()]
-    if project.privacy == "secure-sum" and min(sizes) < MIN_MASKED_BALLOTS:
-        edges = sum(sizes) // MIN_MASKED_BALLOTS
-        raise ConfigError(
-            "--privacy",
-            f"secure-sum needs three devices at each edge, and one would have {min(sizes)}",
-            f"Give --edges {edges}." if edges else "Add devices, or choose --privacy sign-dp.",
-        )
 
 
 def _choose_privacy(project: ProjectSettings, data: DetectedData | str) -> dict[str, Any]:
@@ -320,9 +308,7 @@ def _render_files(
     if privacy:
         values |= adjust_training_to_noise(values) if "epsilon" in privacy else {}
         values["privacy"] = privacy
-        comments["privacy"] = [PRIVACY_COMMENTS[privacy["kind"]]]
-        if "ranges" in privacy:
-            comments["privacy"].append(f"Warning: {RANGES_WARNING}.")
+        comments |= choose_privacy_comments(privacy)
     if project.boards:
         # Boards neither adapt a model nor leave their gateway, and are not reached by ssh.
         values = {key: value for key, value in values.items() if key not in ("adapt", "failover")}

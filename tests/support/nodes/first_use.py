@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[3]
 COMMANDS = """
 hierfl run
 hierfl docs topology
-hierfl init garden --machines hosts --task reconstruction --edges 1 --devices 1
+hierfl init garden --machines hosts --task reconstruction --edges 1 --devices 1 --privacy none
 hierfl certs garden/topology.yaml --out garden/certs
 hierfl deploy garden/topology.yaml --hosts garden/hosts.yaml --units
 hierfl compose garden/topology.yaml

@@ -51,7 +51,9 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 def flags(data: str, task: str, machines: str) -> list[str]:
     chosen = ["--data", data, "--task", task, "--machines", machines]
-    return [*chosen, "--edges", "2", "--devices", "2"]
+    # On several hosts, own data get secure sums, which need three devices at each edge.
+    devices = "3" if (data, machines) == ("own", "hosts") else "2"
+    return [*chosen, "--edges", "2", "--devices", devices]
 
 
 def test_the_choices_match_the_built_ins() -> None:
@@ -73,10 +75,12 @@ def test_every_combination_is_valid(
     assert run("validate", "topology.yaml") == 0, capsys.readouterr().err
     assert (here / "task.py").exists() == (task == "segmentation")
     assert (here / "hosts.yaml").exists() == (machines == "hosts")
-    failover = yaml.safe_load((here / "topology.yaml").read_text()).get("failover")
-    assert failover == ({"after": 10} if machines == "hosts" else None)
+    topology = yaml.safe_load((here / "topology.yaml").read_text())
+    assert topology.get("failover") == ({"after": 10} if machines == "hosts" else None)
+    assert ("privacy" in topology) == ((data, machines) == ("own", "hosts"))
+    devices = [name for edge in topology["edges"] for name in edge["devices"]]
     folders = sorted(path.name for path in (here / "data").glob("*")) if data == "own" else []
-    assert folders == ([f"device-{i}" for i in range(1, 5)] if data == "own" else [])
+    assert folders == (devices if data == "own" else [])
 
 
 @pytest.mark.slow

@@ -76,7 +76,7 @@ def test_vibrations_get_statistics_of_windows(monkeypatch, capsys) -> None:
 
 @pytest.mark.medium
 def test_the_readme_leads_from_a_trial_to_a_board_s_folder(monkeypatch, capsys) -> None:
-    here = made(monkeypatch, "--boards", "--machines", "hosts", "--devices", "1")
+    here = made(monkeypatch, "--boards", "--machines", "hosts", "--devices", "1", "--privacy=none")
     commands = re.findall("^hierfl (.*)", (here / "README.md").read_text(), re.M)
     for command in commands:
         if "--apply" not in command:  # with --units, no host is asked
@@ -93,7 +93,8 @@ def test_the_readme_leads_from_a_trial_to_a_board_s_folder(monkeypatch, capsys) 
     [
         (["--data", "digits"], "a folder of CSV files"),
         (["--task", "next-token"], "a folder of CSV files"),
-        (["--privacy", "secure-sum"], "privacy: should not be set"),
+        (["--privacy", "secure-sum"], "secure sums do not work on boards"),
+        (["--privacy", "sign-dp", "--epsilon", "4"], "privacy: should not be set"),
     ],
 )
 def test_what_boards_cannot_do_leaves_no_file(options, words, capsys) -> None:

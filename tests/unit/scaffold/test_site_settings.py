@@ -15,7 +15,7 @@ TOPOLOGY = Path("site/topology.yaml")
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    "more", ["", "--metered", "--privacy secure-sum", "--privacy secure-sum --epsilon 4"]
+    "more", ["", "--metered", "--privacy none", "--privacy secure-sum --epsilon 4"]
 )
 def test_the_first_device_runs_the_servers(hierfl: Run, more: str) -> None:
     result = hierfl(
