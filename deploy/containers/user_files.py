@@ -52,6 +52,8 @@ class MountedUserFiles:
         private = [topology, Path("/dev/stdout"), *outputs]
         self._rules = FileRules.from_config(config, private)
         self.code = list_code_files(self._rules)
+        self.code.check_keys()
+        self.code.check_imports()
         self.exported_patterns = list_node_patterns(config, private, self.code)
         self._data_by_node = locate_node_data(config)
         self._data_below: dict[Path, set[Path]] = {}
@@ -62,7 +64,6 @@ class MountedUserFiles:
         self._project_folders = {folder for path in places for folder in path.resolve().parents}
         self._data_parts: dict[tuple[Path, frozenset[Path]], list[Path]] = {}
         self._withheld: dict[Path, FileReason] = {}
-        self._lost_links: set[str] = set()
         self._divided: set[str] = set()
         self._unchecked: set[str] = set()
 
@@ -88,7 +89,7 @@ class MountedUserFiles:
         """Return what these nodes mount of their data, relative to `path`; `.` is all of it.
 
         Raises:
-            ConfigError: if a folder must be divided, and cannot be read.
+            ConfigError: if a folder must be divided and cannot be read, or has too many links.
         """
         if not os.path.isdir(path):  # a file that the user has named, or data that come later
             return [Path()]
@@ -100,12 +101,6 @@ class MountedUserFiles:
     def iter_remarks(self) -> Iterator[str]:
         """Yield lines on the data that `list_data_parts` has divided or could not check."""
         yield from describe_withheld_files(self._withheld, Path.cwd(), "In mounts of data, these")
-        if self._lost_links:
-            yield (
-                f"warning: more than {MAX_SINGLE_FILES} links lead out of a node's data, too many "
-                "to mount, so its container cannot read them; replace them with hard links or with "
-                f"one link to their folder: {join_names(sorted(self._lost_links))}"
-            )
         if self._divided:
             names = join_names(sorted(self._divided))
             yield f"Mounted in parts, so run `hierfl compose` again after adding files to: {names}"
@@ -128,8 +123,11 @@ class MountedUserFiles:
         # The engine follows a link only if the link itself is mounted.
         links = [link for link in listing.links if _leaves_folder(link, path)]
         if len(links) > MAX_SINGLE_FILES:
-            self._lost_links.update(map(os.path.relpath, links))
-            links = []
+            raise ConfigError(
+                os.path.relpath(path),
+                f"more than {MAX_SINGLE_FILES} links lead out of these data, too many to mount",
+                "Replace them with hard links, or with one link to their folder.",
+            )
         hidden = [
             file for file, why in listing.withheld.items() if why is not FileReason.BROKEN_LINK
         ]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import io
 import tarfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path, PurePosixPath
@@ -121,6 +121,8 @@ class DesiredHostState:
         data: the data of the host's nodes that lie among `code`, which only the nodes' user may
             read; an empty folder has None.
         identity: the federation's identity, if the caller has it already.
+        ignored_code: the paths that `code` lacks because Git ignores them. A run that has such a
+            file goes on without it.
 
     Attributes:
         units: the systemd units of the host's nodes.
@@ -159,8 +161,10 @@ class DesiredHostState:
         encoder: EncoderFiles | None = None,
         data: Mapping[str, bytes | None] | None = None,
         identity: FederationIdentity | None = None,
+        ignored_code: Collection[str] = (),
     ) -> None:
         self.host = host
+        self.ignored_code = frozenset(ignored_code)
         self.units = list_host_units(config, host)
         paths = host.paths
         self.installs_package = bool(self.units) and host.python is None

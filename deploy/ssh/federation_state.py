@@ -46,6 +46,7 @@ def compute_desired_states(
             encoder,
             code.data_by_host[host.name] if code else None,
             deployment.identity,
+            code.bundle.ignored_paths if code else (),
         )
     return states
 

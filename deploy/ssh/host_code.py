@@ -70,6 +70,8 @@ class HostCode:
     ) -> None:
         private = [*private, *inventory.login_files]
         self.bundle = list_project_files(config, private)
+        self.bundle.check_keys()
+        self.bundle.check_imports()
         self._patterns = list_node_patterns(config, private, self.bundle)
         self.files = self.bundle.read_files()
         self._common_folders = dict.fromkeys(self.bundle.list_empty_folders())

@@ -40,7 +40,7 @@ def list_deleted_code(desired: DesiredHostState, current: HostFacts) -> list[str
         path.removeprefix(code)
         for path in sorted(sent - {entry.path for entry in desired.entries})
         if path.startswith(code) and not path.startswith(desired.kept_folders)
-        if is_run_code(path)
+        if is_run_code(path) and path.removeprefix(code) not in desired.ignored_code
     ]
 
 

@@ -102,7 +102,7 @@ def _has_desired_code(
     stored = _parse_code_hashes(code_json, desired.app_prefix)
     if desired.run_code.list_changed_files(CodeRecord(stored)):
         return False
-    needed = [*stored]
+    needed = [path for path in stored if path not in desired.ignored_code]
     if config.start_from is not None and config.start_from.name == INITIAL_MODEL_FILE:
         needed.append(INITIAL_MODEL_FILE)
     if _list_lost_files(needed, desired, contents):

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from hierfl.code_copy import read_user_file
 from hierfl.errors import ConfigError
-from hierfl.shipping.file_notice import describe_files, describe_withheld_files, find_git_ignored
+from hierfl.shipping.file_notice import describe_files, describe_withheld_files
 from hierfl.shipping.file_routes import QUIET_REASONS, FileReason, FileRoute
-from hierfl.shipping.private_files import has_private_key, read_head
+from hierfl.units import join_names
 
 MAX_CODE_BYTES = 32 << 20
 """The maximum total size in bytes of the user's copied code; data belong in `data.root`."""
@@ -23,6 +23,10 @@ SAFE_PATH_PATTERN = re.compile(r"[A-Za-z0-9._+/-]+")
 
 SETTINGS_SUFFIXES = (".json", ".yaml", ".yml", ".toml", ".ini", ".cfg")
 """The files that count as a part of the code's version, beside modules."""
+
+LISTING_ADVICE = (
+    "With that key, only code and the listed files are sent, so list all that are read."
+)
 
 _CODE_SUFFIXES = (".py", ".so", ".pyd")
 
@@ -41,6 +45,8 @@ class UserCodeBundle:
             as a whole, or one without visible entries, which a loader may count as a class.
         app_name: the name of an app's folder, with which all paths begin; "" without an app.
         warnings: a sentence for each entry of `include_files` that does not do what it says.
+        ignored_imports: the modules that Git ignores, although the code cannot do without them.
+        modules_with_keys: the modules in `paths` that have a private key, and are not listed.
     """
 
     root: Path
@@ -50,6 +56,8 @@ class UserCodeBundle:
     routes: Mapping[str, FileRoute] = field(default_factory=dict, hash=False)
     app_name: str = ""
     warnings: tuple[str, ...] = ()
+    ignored_imports: tuple[str, ...] = ()
+    modules_with_keys: tuple[str, ...] = ()
 
     @cached_property
     def paths(self) -> tuple[str, ...]:
@@ -71,13 +79,40 @@ class UserCodeBundle:
         return [path for path in self.paths if not is_code(path) and path != project]
 
     @property
+    def ignored_paths(self) -> list[str]:
+        """The files that stay behind only because Git ignores them."""
+        return [path for path, route in self.routes.items() if route.reason is FileReason.IGNORED]
+
+    @property
     def left_out(self) -> list[str]:
-        """The files that would travel without the key `include_files`."""
-        return [
+        """The files that would travel without the key `include_files`, and without Git's rules."""
+        unnamed = [
             path
             for path, route in self.routes.items()
             if route.reason is FileReason.NOT_NAMED and path[-1] != "/"
         ]
+        return [*unnamed, *self.ignored_paths]
+
+    def check_keys(self) -> None:
+        """Raise ConfigError if the code would give a private key away."""
+        if self.modules_with_keys:
+            raise ConfigError(
+                str(self.root / self.modules_with_keys[0]),
+                "this module has a private key, and would be copied with your code",
+                "Let it read the key from the environment. If others may have the key, add the "
+                f"module's name to include_files.\n{LISTING_ADVICE}",
+            )
+
+    def check_imports(self) -> None:
+        """Raise ConfigError if other machines could not import the code without ignored modules."""
+        if self.ignored_imports:
+            names = [path.removeprefix(f"{self.app_name}/") for path in self.ignored_imports]
+            raise ConfigError(
+                "include_files",
+                f"your code imports {join_names(names)}, which Git ignores, so no node gets it",
+                "If it has secrets, let your code read them from the environment. If all nodes may "
+                f"have it, add it to include_files in the topology.\n{LISTING_ADVICE}",
+            )
 
     def list_paths(self, nodes: Collection[str] = ()) -> list[str]:
         """Return `paths`, and the data among the code that belong to one of `nodes`."""
@@ -121,19 +156,9 @@ class UserCodeBundle:
             to_nodes: whether the files go to nodes, which also get `node_data`.
         """
         folder = self.root / self.app_name
-        others = [self.root / path for path in self.other_paths]
-        ignored = find_git_ignored(others)
         groups = {
             "These files are not code, and are copied with it (include_files chooses them):": [
-                file for file in others if file not in ignored
-            ],
-            "warning: these files are in .gitignore, but are copied (see include_files):": [
-                file for file in others if file in ignored
-            ],
-            "warning: these modules have a private key, but are copied, since they are code:": [
-                self.root / path
-                for path in self.paths
-                if path.endswith(".py") and has_private_key(read_head(self.root / path))
+                self.root / path for path in self.other_paths
             ],
             "These data lie among the code, and go to each node that reads them:": [
                 self.root / path for path in self.node_data if to_nodes

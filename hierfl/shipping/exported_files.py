@@ -10,20 +10,18 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from hierfl.config.dotted_keys import replace_config_values
-from hierfl.config.read import read_config
 from hierfl.config.schema import Config
 from hierfl.config.secrets import drop_cloud_secrets
-from hierfl.errors import HierflError
 from hierfl.file_names import RunFiles
 from hierfl.shipping.code_bundle import UserCodeBundle
 from hierfl.shipping.data_owners import has_only_public_data, list_fitting_paths
 from hierfl.shipping.file_patterns import escape_pattern
 from hierfl.shipping.file_routes import QUIET_REASONS, FileReason, FileRoute
 from hierfl.shipping.file_rules import FileRules
+from hierfl.shipping.model_origin import read_enclosing_run
 from hierfl.shipping.project_files import list_code_files, list_project_files
 
 MAX_SINGLE_PATTERNS = 100
@@ -61,7 +59,7 @@ def choose_exported_files(config: Config, folder: Path) -> tuple[Config, list[st
     """
     config = drop_cloud_secrets(config)  # only the cloud has its strategy's code
     is_run = (folder / RunFiles.CONFIG).is_file()
-    stored = config if is_run else _read_enclosing_run(folder)
+    stored = config if is_run else read_enclosing_run(folder)
     if not is_run:
         # model.json lacks these keys, and a device's data may lie among its code.
         no_data = Path(os.devnull)  # null would stand for the current folder
@@ -71,6 +69,7 @@ def choose_exported_files(config: Config, folder: Path) -> tuple[Config, list[st
         )
     knows_data = stored is None or _has_local_paths(stored, FileRules.from_config(config).folder)
     code = list_code_files(FileRules.from_config(config, knows_data=knows_data))
+    code.check_keys()
     lines = code.describe_other_files(to_nodes=False)
     if any(route.reason is FileReason.POSSIBLE_DATA for route in code.routes.values()):
         file = folder / (RunFiles.CONFIG if is_run else RunFiles.DESCRIPTION)
@@ -83,13 +82,6 @@ def choose_exported_files(config: Config, folder: Path) -> tuple[Config, list[st
             config, {"include_files": _make_exact_patterns(config, code)}
         )
     return config, lines
-
-
-def _read_enclosing_run(model: Path) -> Config | None:
-    for run in model.resolve().parents[:2]:
-        with suppress(OSError, ValueError, HierflError):
-            return read_config((run / RunFiles.CONFIG).read_text(encoding="utf-8"))
-    return None
 
 
 def _has_local_paths(run: Config, code: Path) -> bool:

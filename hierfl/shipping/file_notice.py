@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import os
-import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
-
-from pathspec import GitIgnoreSpec
 
 from hierfl.quoting import escape_unprintable
 from hierfl.shipping.file_routes import CERTAIN_REASONS, FileReason
@@ -76,32 +72,3 @@ def describe_withheld_files(
 def _format_path(path: Path, folder: Path) -> str:
     shown = path.relative_to(folder) if path.is_relative_to(folder) else path
     return escape_unprintable(shown.as_posix())
-
-
-def find_git_ignored(files: Iterable[Path]) -> set[Path]:
-    """Return the files that a .gitignore above them names, up to the top of their repository."""
-    read_rules = cache(_read_ignore_rules)
-
-    @cache
-    def is_ignored(path: Path, is_folder: bool = False) -> bool:
-        if path == path.parent or os.path.exists(path / ".git"):
-            return False
-        if is_ignored(path.parent, True):  # Git does not look into it, whatever `!` says
-            return True
-        for folder in path.parents:  # the nearest rule decides
-            verdict = read_rules(folder, is_folder).check_file(path.relative_to(folder)).include
-            if verdict is not None or os.path.exists(folder / ".git"):
-                return bool(verdict)
-        return False
-
-    return {*filter(is_ignored, files)}
-
-
-def _read_ignore_rules(folder: Path, for_folders: bool) -> GitIgnoreSpec:
-    """Read a .gitignore; pathspec judges only files, so rules for folders lose their slash."""
-    rules = GitIgnoreSpec.from_lines([])
-    with suppress(OSError):
-        for line in (folder / ".gitignore").read_text("utf-8-sig", "replace").splitlines():
-            with suppress(ValueError, re.error):  # Git skips such a line, too
-                rules += GitIgnoreSpec.from_lines([line.rstrip("/ ") if for_folders else line])
-    return rules

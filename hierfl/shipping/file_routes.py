@@ -26,6 +26,7 @@ class FileReason(StrEnum):
 
     # These reasons hold unless `include_files` names the file.
     NOT_NAMED = "include_files does not name it"
+    IGNORED = "Git ignores it"
     NOT_BUNDLED = "left out by fab-include or fab-exclude"
     NOT_IMPORTED = "neither imported, nor in one of your packages"
     CACHE = "a cache"

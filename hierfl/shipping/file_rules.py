@@ -20,13 +20,20 @@ from typing import NamedTuple
 from hierfl.code_copy import compute_once
 from hierfl.config.schema import Config
 from hierfl.config.tree import CLOUD
-from hierfl.config.user_modules import find_module_source, locate_user_modules
+from hierfl.config.user_modules import (
+    find_module_source,
+    iter_module_references,
+    locate_user_modules,
+)
 from hierfl.shipping import private_files
 from hierfl.shipping.code_bundle import SAFE_PATH_PATTERN, is_code
 from hierfl.shipping.data_owners import DataOwners, find_data_owners, find_innermost
 from hierfl.shipping.file_patterns import FilePatterns
 from hierfl.shipping.file_routes import FileReason, FileRoute
 from hierfl.shipping.folder_entry import FolderEntry
+from hierfl.shipping.git_ignore import GitIgnoreRules
+from hierfl.shipping.model_origin import locate_original_code
+from hierfl.shipping.needed_modules import list_module_files
 from hierfl.shipping.project_dependencies import read_pyproject
 
 _HIDDEN_SECRET_PATTERN = re.compile(
@@ -60,7 +67,8 @@ class FileRules:
     """The rules for the files of one project.
 
     Args:
-        config: the topology as the user wrote it; None for an app that has none.
+        config: the topology as the user wrote it; None for an app that Flower has installed, whose
+            files are not judged by the Git rules of this machine.
         folder: the folder of the app, or from which the modules are imported.
         modules: the user's modules that the topology names; None: the folder is an app's.
         private: this command's topology, hosts file and the like; empty if the command does not
@@ -98,6 +106,7 @@ class FileRules:
         table = project.get("tool", {}).get("flwr", {}).get("app", {})
         self._bundled = FilePatterns("fab-include", table.get("fab-include", ()), folder)
         self._excluded = FilePatterns("fab-exclude", table.get("fab-exclude", ()), folder)
+        self._components = table.get("components", {})
         self._overridden: dict[FolderEntry | None, list[_Guess]] = {}
         self._holds_nodes: dict[FolderEntry, bool] = {}
         data = config and (config.edges, config.app.node_config if config.app else config.data)
@@ -113,6 +122,16 @@ class FileRules:
             return cls(config, config.app.path.expanduser().resolve(), None, private, knows_data)
         folder, modules = locate_user_modules(config) or (config.folder or Path.cwd(), [])
         return cls(config, folder, modules, private, knows_data)
+
+    @cached_property
+    def named_modules(self) -> list[str]:
+        """The modules that the topology names, and those that an app's pyproject.toml names."""
+        if not (self._config and self._config.app):
+            return self.modules
+        references = [*self._components.values(), self._config.app.edge_strategy]
+        modules = [str(text).partition(":")[0] for text in references if text]
+        modules += [module for module, _ in iter_module_references(self._config)]
+        return [module for module in modules if all(map(str.isidentifier, module.split(".")))]
 
     def route(
         self, entry: FolderEntry, *, as_data: bool = False, is_imported: bool = False
@@ -155,11 +174,17 @@ class FileRules:
 
         if entry.is_folder and guesses:
             self._overridden[entry] = guesses
+        # Git ignores most data, so its rules count only for files that may be something else.
+        if as_data and not owners and self._lies_beside_code(entry) and self._is_ignored(entry):
+            return FileRoute(FileReason.IGNORED)
         if as_data:
             return FileRoute(FileReason.DATA, owners.nodes if owners and owners.nodes else None)
         if entry.is_folder:
             return FileRoute(FileReason.AMONG_CODE, None)
-        return self._route_with_code(entry, owners, is_imported)
+        route = self._route_with_code(entry, owners, is_imported)
+        if route.nodes is None and self._is_ignored(entry):
+            return FileRoute(FileReason.IGNORED)
+        return route
 
     def route_empty_folder(self, entry: FolderEntry) -> FileRoute:
         """Return who gets an empty folder among the code, which counts like a file."""
@@ -195,6 +220,59 @@ class FileRules:
         return FileRoute(
             FileReason.NAMED if is_named or is_bundled else FileReason.AMONG_CODE, None
         )
+
+    def _is_ignored(self, entry: FolderEntry) -> bool:
+        """Return whether Git ignores a file or what it links to, and no pattern lists the file."""
+        if self._config is None or not entry.is_file:
+            return False
+        file = Path(os.path.abspath(entry.path))
+        if file in self._named_files:
+            return False
+        rules = self._git_rules
+        places = {file, entry.real}
+        # A rule such as `study/users.csv` matches the original of a model folder's copy.
+        if self._original_folder != self.folder and file.is_relative_to(self.folder):
+            original = self._original_folder / file.relative_to(self.folder)
+            if original.exists():
+                rules = self._original_git_rules
+                places = {original}
+        names = [name for place in places for name in rules.list_ignored_names(place)]
+        guess = _Guess(FileReason.IGNORED, tuple(f"/{name}/" for name in (file.name, *names)))
+        return bool(names) and self._find_standing_guess(entry, [guess]) is not None
+
+    def _lies_beside_code(self, entry: FolderEntry) -> bool:
+        """Return whether an entry is in a folder of data that also holds the project or code."""
+        places = (self._project, *self._named_files)
+        return any(
+            place.is_relative_to(folder.real) for folder in entry.iter_parents() for place in places
+        )
+
+    @cached_property
+    def _named_files(self) -> list[Path]:
+        """The files that the user has chosen by naming them in the topology, or as an app."""
+        files = [
+            file for module in self.named_modules for file in list_module_files(self.folder, module)
+        ]
+        if self.is_app:
+            files.append(self.folder / "pyproject.toml")
+        return files
+
+    @cached_property
+    def _git_rules(self) -> GitIgnoreRules:
+        return GitIgnoreRules(self.folder, self._named_files)
+
+    @cached_property
+    def _original_folder(self) -> Path:
+        """The project of which `folder` has a copy, if that is a model folder; else `folder`."""
+        if not self._named_files:
+            return self.folder
+        return locate_original_code(self.folder, self._named_files[0].relative_to(self.folder))
+
+    @cached_property
+    def _original_git_rules(self) -> GitIgnoreRules:
+        folder = self._original_folder
+        files = [folder / file.relative_to(self.folder) for file in self._named_files]
+        return GitIgnoreRules(folder, files)
 
     def _find_certain_reason(
         self, entry: FolderEntry, head: bytes, is_like_topology: bool

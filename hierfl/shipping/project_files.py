@@ -26,6 +26,8 @@ from hierfl.shipping.code_bundle import (
 from hierfl.shipping.file_routes import CERTAIN_REASONS, FileReason, FileRoute
 from hierfl.shipping.file_rules import FileRules
 from hierfl.shipping.folder_entry import FolderEntry
+from hierfl.shipping.needed_modules import find_needed_modules
+from hierfl.shipping.private_files import has_private_key, read_head
 from hierfl.shipping.project_dependencies import read_dependencies
 
 
@@ -92,7 +94,30 @@ class _CodeWalker:
             routes=routes,
             app_name=self._folder.name if rules.is_app else "",
             warnings=tuple(map(escape_unprintable, self._iter_warnings())),
+            ignored_imports=tuple(
+                file.relative_to(root).as_posix() for file in self._list_ignored_imports()
+            ),
+            modules_with_keys=tuple(
+                file.relative_to(root).as_posix() for file in sent if self._has_unlisted_key(file)
+            ),
         )
+
+    def _has_unlisted_key(self, file: Path) -> bool:
+        """Return whether a file is a module with a private key, which no pattern names."""
+        if file.suffix != ".py" or self._rules.included.has_text(f"/{file.name}/", file):
+            return False
+        return has_private_key(read_head(file))
+
+    def _list_ignored_imports(self) -> list[Path]:
+        """Return the modules that Git ignores, although the code cannot do without them."""
+        ignored = {
+            file
+            for file, route in self._routes.items()
+            if route.reason is FileReason.IGNORED and file.suffix == ".py"
+        }
+        if not ignored:
+            return []
+        return sorted(ignored & find_needed_modules(self._folder, self._rules.named_modules))
 
     def _add_modules(self, modules: Iterable[str], is_named: bool) -> None:
         """Add some modules of the folder, and all that they import from it."""
@@ -171,7 +196,8 @@ class _CodeWalker:
             self._routes[path] = route
             if entry.is_folder:
                 self._folders.add(path)
-            elif path.suffix == ".py" and not route.stays:
+            # What Git ignores still runs on this machine, so its imports belong to the code.
+            elif path.suffix == ".py" and (not route.stays or route.reason is FileReason.IGNORED):
                 yield path
 
     def _iter_warnings(self) -> Iterator[str]:

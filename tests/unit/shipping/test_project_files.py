@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -15,7 +14,6 @@ from hierfl.deploy.containers.user_files import MAX_SINGLE_FILES, MountedUserFil
 from hierfl.errors import ConfigError
 from hierfl.shipping.data_files import list_data_files
 from hierfl.shipping.exported_files import list_node_patterns
-from hierfl.shipping.file_notice import find_git_ignored
 from hierfl.shipping.file_rules import FileRules
 from hierfl.shipping.project_files import list_code_files, list_project_files
 from tests.support.samples.marked_projects import write_files
@@ -144,8 +142,7 @@ def test_an_app_s_own_patterns_count() -> None:
 def test_the_notice_has_sizes_and_singles_out_what_git_ignores() -> None:
     write_files(Path(), {".gitignore": "*.txt\n!words.txt", "lab/notes.txt": "abc"})
     lines = list_project_files(configure()).describe_other_files()
-    assert lines[1::2] == ["  lab/words.txt, 5 B", "  lab/notes.txt, 3 B"]
-    assert ".gitignore" in lines[2]
+    assert lines[1::2] == ["  lab/words.txt, 5 B", "  lab/notes.txt, 3 B: Git ignores it"]
     assert "left out" in list_project_files(configure("include_files=[]")).describe_other_files()[0]
 
 
@@ -289,23 +286,10 @@ def test_a_container_mounts_the_links_that_leave_its_data() -> None:
     for number in range(MAX_SINGLE_FILES + 1):
         Path(f"d/c/{number}").symlink_to("../../disk/more")
     files = MountedUserFiles(configure("data.root=d/{name}"), Path("tree.yaml"))
-    parts = [[*map(str, files.list_data_parts(Path("d", name), [name]))] for name in "abc"]
-    assert parts == [["more", "rows"], ["."], ["."]]
-    assert "too many to mount" in "".join(files.iter_remarks())
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize(
-    "rules", ["p/ !*.json", "lab/p/* !*.json", "lab/p/** !*.json", "* !*/ !*.json", "p/ !p/", "lab"]
-)
-def test_git_ignores_the_same_files(rules) -> None:
-    names = "lab/p/a.json lab/p/b.txt lab/p/q/c.json lab/d.json"
-    touch(names)
-    Path(".gitignore").write_text("\n".join(rules.split()))
-    subprocess.run(["git", "init", "-q"], check=True)
-    git = subprocess.run(["git", "check-ignore", *names.split()], capture_output=True, text=True)
-    found = find_git_ignored(Path(name).absolute() for name in names.split())
-    assert found == {Path(name).absolute() for name in git.stdout.split()}
+    parts = [[*map(str, files.list_data_parts(Path("d", name), [name]))] for name in "ab"]
+    assert parts == [["more", "rows"], ["."]]
+    with pytest.raises(ConfigError, match="too many to mount"):
+        files.list_data_parts(Path("d/c"), ["c"])
 
 
 def test_a_wide_pattern_sends_neither_a_run_of_that_name_nor_former_data() -> None:
@@ -345,7 +329,9 @@ def test_secrets_in_named_topologies_logins_and_modules_do_not_leave_in_silence(
     write_files(Path("lab"), texts)
     code = list_project_files(configure("include_files=[lab/, t.yaml]"))
     assert code.other_paths == ["lab/words.txt"]
-    assert "since they are code:\n  lab/login.py" in "\n".join(code.describe_other_files())
+    with pytest.raises(ConfigError, match=r"login\.py: this module has a private key"):
+        code.check_keys()
+    list_project_files(configure("include_files=[login.py]")).check_keys()
 
 
 def test_the_compose_file_of_a_second_copy_is_not_mounted() -> None:

@@ -1,0 +1,183 @@
+"""What Git ignores goes to no other node and into no export, unless the user lists it."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from hierfl.config import Config, load_config
+from hierfl.deploy.containers.user_files import MountedUserFiles
+from hierfl.errors import ConfigError
+from hierfl.runs.code_record import hash_user_sources
+from hierfl.shipping.data_files import list_data_files
+from hierfl.shipping.file_rules import FileRules
+from hierfl.shipping.git_ignore import GitIgnoreRules
+from hierfl.shipping.project_files import list_project_files
+from tests.support.samples.marked_projects import write_files
+
+TREE = "edges=[{name: east, devices: [a, b]}]"
+
+needs_git = pytest.mark.skipif(not shutil.which("git"), reason="Git is not installed")
+
+
+@pytest.fixture(autouse=True)
+def _project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_files(tmp_path / "home/project", {"lab/__init__.py": "", "lab/words.txt": "seven"})
+    monkeypatch.chdir(tmp_path / "home/project")
+    monkeypatch.setattr("hierfl.loader._SEARCH_FOLDERS", [])
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(tmp_path / "gitconfig"))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "settings"))
+
+
+def configure(*settings: str) -> Config:
+    return load_config(None, [TREE, "model=lab:build", *settings])
+
+
+def ignore(rules: str, names: str = "", file: str = ".gitignore") -> None:
+    write_files(Path(), {file: rules.replace(" ", "\n"), **dict.fromkeys(names.split(), "")})
+
+
+def list_sent(*settings: str) -> set[str]:
+    return {*list_project_files(configure(*settings)).paths} - {"lab/__init__.py"}
+
+
+def run_git(*words: str) -> str:
+    return subprocess.run(["git", *words], capture_output=True, text=True, check=False).stdout
+
+
+@needs_git
+@pytest.mark.parametrize(
+    "rules",
+    [
+        "p/ !*.json",
+        "lab/p/* !*.json",
+        "lab/p/** !*.json",
+        "lab/p/** !*/ !*.json",
+        "* !*/ !*.json",
+        "p/ !p/",
+        "*.json !p",
+        "lab",
+        "/* !/lab /lab/*/ #d.json",
+        "**/q d.json/ [a-b].t?t",
+        "lab/**/c.json /d.json",
+    ],
+)
+def test_git_ignores_the_same_files(rules) -> None:
+    names = "lab/p/a.json lab/p/b.txt lab/p/q/c.json lab/d.json lab/n/e.json lab/n/f.txt"
+    ignore(rules, names)
+    ignore("!e.json /f.txt", file="lab/n/.gitignore")
+    run_git("init")
+    found = GitIgnoreRules(Path.cwd(), [])
+    ignored = {name for name in names.split() if found.list_ignored_names(Path(name).absolute())}
+    assert ignored == {*run_git("check-ignore", *names.split()).split()}
+
+
+@needs_git
+@pytest.mark.parametrize(
+    "file", ["../.gitignore", "../.git/info/exclude", "../../settings/git/ignore", "../mine"]
+)
+def test_every_file_of_rules_counts_but_not_for_tracked_files(file) -> None:
+    run_git("init", "..")
+    if file == "../mine":
+        run_git("config", "--global", "core.excludesFile", str(Path(file).resolve()))
+    ignore("*.txt", "lab/users.txt", file)
+    run_git("add", "--force", "lab/words.txt")
+    assert list_sent() == {"lab/words.txt"}
+
+
+def test_the_rules_hold_without_git_and_the_notice_names_what_stays(monkeypatch) -> None:
+    monkeypatch.setenv("PATH", "")
+    ignore("users.csv", "lab/users.csv", ".git/info/exclude")
+    assert list_sent() == {"lab/words.txt"}
+    notice = list_project_files(configure()).describe_other_files()
+    assert notice[-1] == "  lab/users.csv, 0 B: Git ignores it"
+
+
+@pytest.mark.parametrize("rules", ["*", "/*", "project/", "project/**", "* !*/", "** project"])
+def test_a_project_in_an_ignored_folder_keeps_its_files_and_the_other_rules(rules) -> None:
+    ignore(f"*.secret {rules}", "../.git/HEAD lab/a.secret lab/users.csv", "../.gitignore")
+    ignore("users.csv")
+    assert list_sent() == {"lab/words.txt"}
+
+
+@pytest.mark.parametrize(
+    ("rule", "pattern", "is_sent"),
+    [
+        ("*.pt", "lab/big/net.pt", True),
+        ("*.pt", "lab/big/*.pt", True),
+        ("big/", "lab/big/", True),
+        ("lab/big/*", "lab/big/", True),
+        ("*.pt", "lab/", False),
+        ("net.pt", "*.pt", False),
+        ("lab/big/*", "*", False),
+    ],
+)
+def test_a_pattern_lists_a_file_by_its_name_or_by_that_in_the_rule(rule, pattern, is_sent) -> None:
+    ignore(rule, "lab/big/net.pt")
+    assert ("lab/big/net.pt" in list_sent(f"include_files=['{pattern}']")) == is_sent
+
+
+def test_a_link_does_not_bring_an_ignored_file() -> None:
+    ignore("/private/", "private/login.json")
+    Path("lab/login.json").symlink_to("../private/login.json")
+    assert list_sent() == {"lab/words.txt"}
+
+
+def test_ignored_data_reach_their_node_and_no_secret_beside_them_does() -> None:
+    ignore("data/ *.json", "lab/data/a/rows data/rows login.json")
+    config = configure(
+        "data={root: 'lab/data/{name}', dataset: 'lab:load', partition: {kind: own}}"
+    )
+    assert list_project_files(config).node_data == {"lab/data/a/rows": {"a"}}
+    rules = FileRules.from_config(configure("data.root=data"))
+    assert list_data_files(rules, Path("data"), ["a"]).files == [Path("data/rows")]
+    rules = FileRules.from_config(configure("data.root=."))
+    assert Path("login.json") in list_data_files(rules, Path(), ["a"]).withheld
+
+
+@pytest.mark.parametrize(
+    ("code", "is_needed"),
+    [
+        ("from ._version import number", True),
+        ("def build():\n  from lab import _version", True),
+        ("try:\n  from . import _version\nexcept ImportError:\n  pass", False),
+        ("", False),
+    ],
+)
+def test_an_ignored_module_stays_and_is_asked_for_if_the_code_needs_it(code, is_needed) -> None:
+    ignore("_version.py __init__.py", "lab/_version.py")
+    write_files(Path("lab"), {"__init__.py": code, "script.py": "import lab._version"})
+    assert "lab/_version.py" not in list_sent()
+    if is_needed:
+        with pytest.raises(ConfigError, match=r"imports lab/_version\.py"):
+            MountedUserFiles(configure(), Path("tree.yaml"))
+    else:
+        MountedUserFiles(configure(), Path("tree.yaml"))
+    listed = MountedUserFiles(configure("include_files=[_version.py]"), Path("tree.yaml"))
+    assert {"lab/__init__.py", "lab/_version.py"} <= {*listed.code.paths}
+
+
+def test_an_app_leaves_ignored_files_behind_too() -> None:
+    ignore("*.txt login.py lab/", "lab/login.py")
+    components = '[tool.flwr.app.components]\nclientapp = "client:app"'
+    write_files(Path("lab"), {"pyproject.toml": components, "client.py": "import login"})
+    code = list_project_files(load_config(None, [TREE, "app=lab"]))
+    assert code.paths == ("lab/__init__.py", "lab/client.py", "lab/pyproject.toml")
+    assert code.ignored_imports == ("lab/login.py",)
+
+
+def test_a_run_on_this_machine_has_the_same_code_whatever_git_ignores() -> None:
+    write_files(Path(), {"lab/a.json": "", "lab/b.py": "import c", "c.py": ""})
+    before = hash_user_sources(configure())
+    ignore("a.json b.py")
+    assert hash_user_sources(configure()) == before and len(before) == 4
+
+
+def test_a_model_folders_copy_is_judged_as_its_original() -> None:
+    ignore("/runs/ /lab/users.csv", "lab/users.csv runs/m/model.json runs/m/model.safetensors")
+    shutil.copytree("lab", "runs/m/lab")
+    code = list_project_files(configure("folder=runs/m"))
+    assert code.root == Path.cwd() / "runs/m" and code.other_paths == ["lab/words.txt"]
