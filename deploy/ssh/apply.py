@@ -93,10 +93,9 @@ class HostUpdate:
         )
         self._current = current = HostFacts(remote, desired)
         last = current.owner.last_user
-        is_alike = last is not None and last.has_same_chosen_name_and_nodes(desired.identity)
         has_units = current.owner.installed is not None
-        takes_over = bool(desired.units) and (is_alike or (adopts and has_units))
-        _check_owner(desired, current, takes_over)
+        takes_over = bool(desired.units) and adopts and has_units
+        _check_owner(desired, current, adopts)
         _check_host(desired, current, report)
         try:
             self._claim_paths(takes_over)
@@ -239,12 +238,13 @@ class HostUpdate:
 def _check_owner(desired: DesiredHostState, current: HostFacts, adopts: bool) -> None:
     """Raise RunFailed if the host has another federation.
 
-    `nodes: []` is the way to free a machine from the nodes of another federation. A federation
-    that has used the machine before the other one may just have kept that line, and is refused.
+    `nodes: []` with `--adopt` is the way to free a machine from the nodes of another federation. A
+    federation that has used the machine before the other one may just have kept that line, and is
+    refused.
     """
     owner = current.owner
     was_here = any(results.identity.is_same(desired.identity) for results in owner.federations)
-    if adopts or not (desired.units or was_here):
+    if adopts and (desired.units or not was_here):
         owner.check_config_folder(desired.host)
     else:
         owner.check_federation(desired.identity, desired.host, may_rename=True)

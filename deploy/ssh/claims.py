@@ -105,7 +105,7 @@ def _claim_results(desired: DesiredHostState, contents: MachineContents) -> None
         raise ResultsInTheWay(
             f"another federation, {others[taken[0]]}, has left {join_names(taken, 3)}, "
             "which these nodes would replace",
-            f"{remedy} Or let its owner purge it.\n{SAME_FEDERATION_ADVICE}",
+            f"{remedy}\n{SAME_FEDERATION_ADVICE}",
         )
     # The owner may have prepared an app's working folder, which then stays the owner's.
     if foreign := [path for path in in_the_way if path not in wanted.work]:

@@ -1,7 +1,8 @@
 """Tells whether two deployments belong to the same federation.
 
-A federation has no identifier that could be lost with a laptop. It has four traits instead, and
-stays itself while only one of them changes at a time.
+A federation has no identifier that could be lost with a laptop. Anybody can copy its name and its
+nodes from a tutorial, so its CA shows whose it is; without a CA, the project's folder does. Apart
+from that, it stays itself while only one of its four traits changes at a time.
 """
 
 from __future__ import annotations
@@ -54,17 +55,17 @@ class FederationIdentity(BaseModel):
     def list_differences(self, other: FederationIdentity) -> list[str]:
         """Return the names of the traits that differ.
 
-        The origin does not count if a chosen name or a CA shows that both are one federation. On a
-        machine without a record, the origin is unknown, which counts as a difference only for
-        topologies without `name`.
+        The origin does not count if a name and a CA show that both are one federation. On a machine
+        without a record, the origin is unknown, which counts as a difference only for topologies
+        without `name`.
         """
         has_other_authority = len({self.authority, other.authority} - {""}) > 1
         has_other_origin = len({self.origin, other.origin} - {""}) > 1
-        is_distinctive = self.has_chosen_name or self.authority != NO_AUTHORITY
-        if self.name == other.name and self.authority == other.authority != "" and is_distinctive:
+        is_origin_known = bool(self.origin and other.origin)
+        if self.name == other.name and self._shares_authority(other):
             has_other_origin = False
         elif self.name == other.name and not self.has_chosen_name:
-            has_other_origin |= not (self.origin and other.origin)
+            has_other_origin |= not is_origin_known
         differs = {
             "name": self.name != other.name,
             "CA": has_other_authority,
@@ -74,12 +75,21 @@ class FederationIdentity(BaseModel):
         return [trait for trait in differs if differs[trait]]
 
     def is_same(self, other: FederationIdentity) -> bool:
-        """Return whether both are one federation, which holds if at most one trait differs."""
-        return len(self.list_differences(other)) <= 1
+        """Return whether both are one federation: of one owner, and at most one trait differs."""
+        return self._has_same_owner(other) and len(self.list_differences(other)) <= 1
 
-    def has_same_chosen_name_and_nodes(self, other: FederationIdentity) -> bool:
-        """Return whether both are alike as after the loss of a laptop, with its CA and folder."""
-        return self.name == other.name and self.has_chosen_name and self.nodes == other.nodes
+    def _shares_authority(self, other: FederationIdentity) -> bool:
+        return self.authority == other.authority and self.authority not in ("", NO_AUTHORITY)
+
+    def _has_same_owner(self, other: FederationIdentity) -> bool:
+        """Compare the CAs if both have one, and otherwise the origins."""
+        authorities = {self.authority, other.authority}
+        if authorities.isdisjoint(["", NO_AUTHORITY]):
+            return self.authority == other.authority
+        if self.origin and other.origin:
+            return self.origin == other.origin
+        # A machine without a record tells no origin, but still whether its nodes use TLS.
+        return len(authorities - {""}) <= 1
 
 
 def identify_federation(config: Config) -> FederationIdentity:

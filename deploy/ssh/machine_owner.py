@@ -27,7 +27,10 @@ from hierfl.errors import RunFailed
 from hierfl.migrate.machines import get_installing_release
 from hierfl.quoting import format_shell_command
 
-SAME_FEDERATION_ADVICE = "If it is this federation after several changes, install with --adopt."
+SAME_FEDERATION_ADVICE = (
+    "If it is yours, put its ca.crt into `security.certs`, or use the folder that installed it.\n"
+    "After a new CA, another folder without TLS, or several changes, install with --apply --adopt."
+)
 
 
 @dataclass(frozen=True)
@@ -136,12 +139,12 @@ class MachineOwner:
                 f"Give the topology of {installed.name}. If you have renamed it, add {option}",
             )
         if not installed.is_same(identity):
-            *first, last = installed.list_differences(identity)
-            if last == "project folder" and not installed.origin:
-                last = "perhaps its project folder, which is not on record"
+            traits = installed.list_differences(identity)
+            if traits[-1] == "project folder" and not installed.origin:
+                traits[-1] = "perhaps its project folder, which is not on record"
             raise RunFailed(
                 f"this machine has nodes of another federation, {installed.name}, which differs "
-                f"in its {', '.join(first)} and {last}",
+                f"in its {' and '.join(traits)}",
                 "A machine runs one federation at a time, so its owner must remove that one first."
                 f"\n{SAME_FEDERATION_ADVICE}",
             )

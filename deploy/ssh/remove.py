@@ -14,7 +14,6 @@ from hierfl.config import Config
 from hierfl.deploy.ssh import journal, units
 from hierfl.deploy.ssh.deployment import Deployment
 from hierfl.deploy.ssh.desired_state import locate_data_root
-from hierfl.deploy.ssh.federation_identity import FederationIdentity
 from hierfl.deploy.ssh.inventory import HostPaths, InventoryHost
 from hierfl.deploy.ssh.machine_contents import MachineContents
 from hierfl.deploy.ssh.machine_owner import MachineOwner, read_machine_owner
@@ -49,7 +48,6 @@ def remove_deployment(deployment: Deployment, purge: bool = False) -> None:
     deployment.run_on_hosts(remove, MAX_QUERIED_HOSTS)
     if not purge:
         print(f"To bring the results here: {deployment.format_fetch_command()}")
-        print(f"To delete them: {deployment.format_command('remove', '--purge')}")
 
 
 def _remove_from_host(
@@ -62,8 +60,6 @@ def _remove_from_host(
     identity = deployment.identity
     writers = units.list_state_writers(deployment.config, host)
     owner = read_machine_owner(remote, host)
-    if purge:
-        _check_proof_of_ownership(owner, identity)
     read_contents = partial(
         MachineContents, remote, writers, identity, host, owner, [journal.SETTINGS_FILE]
     )
@@ -100,22 +96,6 @@ def _remove_from_host(
         remote.run_as_root(build_record_script(contents.build_record(is_installed=False)))
     for line in (*_describe_removal(group_lines(output)), *_describe_rest(contents, host.paths)):
         report(line)
-
-
-def _check_proof_of_ownership(owner: MachineOwner, identity: FederationIdentity) -> None:
-    """Raise RunFailed if the caller has only a copy of the topology, as any student may have."""
-    origins = {
-        results.identity.origin
-        for results in owner.federations
-        if results.identity.is_same(identity)
-    }
-    if not identity.authority and origins - {""} and identity.origin not in origins:
-        raise RunFailed(
-            "this federation was installed from another folder, and its CA's certificate is not "
-            "here, so its results may be those of another federation",
-            "Purge from that folder, or copy its ca.crt to the folder of `security.certs`.\n"
-            "If both are lost, make new certificates, and install with --adopt first.",
-        )
 
 
 def _list_purged_paths(contents: MachineContents) -> list[str]:
@@ -210,7 +190,7 @@ def _describe_rest(contents: MachineContents, paths: HostPaths) -> Iterator[str]
     if assumed := contents.list_assumed_results():
         yield (
             f"a purge leaves {_join_paths(assumed)}, which is not on record and may belong to "
-            "another federation; if that is yours, install with --adopt, and then purge"
+            "another federation; if that is yours, install with --adopt"
         )
     for results in contents.record.federations:
         if left := [path for path in listing.list_results(results) if path not in assumed]:

@@ -88,10 +88,8 @@ def test_another_federations_nodes_are_not_replaced(host: InventoryHost, tmp_pat
     other = CONFIG.model_copy(update={"name": "third", "edges": (school,)})
     with pytest.raises(RunFailed, match="nodes of another federation, second"):
         told(host.model_copy(update={"nodes": ("pupil",)}), other)
-    told(host.model_copy(update={"nodes": ()}), other)
-    assert "hierfl-device@pupil started" in told(
-        host.model_copy(update={"nodes": ("pupil",)}), other
-    )
+    with pytest.raises(RunFailed, match="nodes of another federation, second"):
+        told(host.model_copy(update={"nodes": ()}), other)
 
 
 def test_another_federation_with_the_same_roles_is_refused(host: InventoryHost) -> None:

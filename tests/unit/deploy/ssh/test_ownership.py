@@ -248,7 +248,39 @@ def test_a_name_from_the_manual_is_no_licence_to_purge(students) -> None:
     files = first.train()
     assert second.deploy("remove", "--purge", "--yes").code == 1
     assert all(file.exists() for file in files)
-    assert "adopting the nodes and results of shelf" in second.deploy("--apply").out
+    assert "--adopt" in second.deploy("--apply").err
+    assert "adopting the nodes and results of shelf" in second.deploy("--apply", "--adopt").out
+
+
+@pytest.mark.parametrize("kind", ["another CA", "no certificates yet", "no TLS"])
+def test_a_classmate_with_the_same_topology_can_do_nothing(students, kind) -> None:
+    first, second = students
+    first.tree["name"] = "shelf"
+    second.tree, second.host = first.tree, first.host
+    second.make_keys()
+    actions = ["train", "fetch --out out", "logs", "remove", "remove --purge --yes"]
+    if kind == "no TLS":
+        first.tree["security"] = {"insecure": True}
+    if kind == "no certificates yet":
+        shutil.rmtree(second.folder / "certs")
+    else:
+        actions += ["--apply", "stop", "start"]
+    first.train()
+    watched = (first.paths.state, first.paths.config, get_record_path())
+    before = describe_paths(*watched)
+    for words in actions:
+        done = second.deploy(*words.split())
+        assert done.code == 1 and "--adopt" in done.err, words
+    assert describe_paths(*watched) == before and not Path("out").exists()
+
+
+def test_only_adoption_frees_a_machine_of_another_federation(students) -> None:
+    first, second = students
+    files = first.train()
+    second.host["nodes"] = []
+    assert "--adopt" in second.deploy("--apply").err and get_cloud_unit().exists()
+    assert "removing the nodes" in second.deploy("--apply", "--adopt").out
+    assert all(file.exists() for file in files) and not get_cloud_unit().exists()
 
 
 @pytest.mark.parametrize("has_tls", [True, False])
@@ -271,14 +303,14 @@ def test_the_same_name_without_certificates_purges_no_other_nodes(students) -> N
     assert all(file.exists() for file in files)
 
 
-def test_a_copy_of_the_topology_can_fetch_but_needs_the_ca_to_purge(students) -> None:
+def test_a_copy_of_the_topology_needs_only_the_cas_certificate(students) -> None:
     first, second = students
     second.tree, second.host = first.tree, first.host
     files = first.train()
     shutil.rmtree(second.folder / "certs")
-    assert "copy its ca.crt" in second.deploy("remove", "--purge", "--yes").err
-    assert second.deploy("fetch", "--out", "out").code == 0 and all(map(Path.exists, files))
+    assert "ca.crt" in second.deploy("fetch", "--out", "out").err
     write_file(second.folder / "certs/ca.crt", (first.folder / "certs/ca.crt").read_text())
+    assert second.deploy("fetch", "--out", "out").code == 0 and all(map(Path.exists, files))
     assert second.deploy("remove", "--purge", "--yes").code == 0
     assert not any(file.exists() for file in files)
 
@@ -403,17 +435,19 @@ def test_nodes_do_not_replace_the_models_that_another_federation_has_left(studen
     assert "adopting the nodes and results" in second.deploy("--apply", "--adopt").out
 
 
-def test_a_federation_stays_itself_through_one_change_after_another(students, tmp_path) -> None:
+def test_a_federation_stays_itself_through_one_change_after_another(
+    students, hierfl, tmp_path
+) -> None:
     student = students[0]
     files = student.train()
-    student.make_keys()
+    renewal = ("certs", student.folder / "tree.yaml", "--out", student.folder / "certs", "--renew")
+    assert hierfl(*renewal).code == 0
     assert student.deploy("--apply").code == 0
     student.tree["edges"][0]["devices"].append("new-pi")
     assert student.deploy("--apply").code == 0
     student.folder = student.folder.rename(tmp_path / "new-laptop")
     assert student.deploy("--apply").code == 0
 
-    student.folder = student.folder.rename(tmp_path / "third-laptop")
     student.make_keys()
     assert "--adopt" in student.deploy("--apply").err
     assert student.deploy("--apply", "--adopt").code == 0
@@ -428,7 +462,10 @@ def test_a_federation_stays_itself_through_one_change_after_another(students, tm
         ("demo", {"authority": "b", "origin": "b"}, False),
         ("demo", {"authority": "", "nodes": "b", "origin": "b"}, False),
         ("site", {"authority": "b", "origin": "b"}, False),
-        ("site", {"authority": "", "origin": "b"}, True),
+        ("site", {"authority": "", "origin": "b"}, False),
+        ("site", {"authority": ""}, True),
+        ("site", {"authority": "b"}, False),
+        ("site", {"authority": NO_AUTHORITY, "origin": ""}, False),
         ("site", {"authority": "", "nodes": "b", "origin": "b"}, False),
         ("demo", {"authority": NO_AUTHORITY}, True),
         ("demo", {"authority": NO_AUTHORITY, "origin": "b"}, False),
@@ -575,6 +612,21 @@ def test_changed_code_begins_another_run_and_an_upgrade_none(students, monkeypat
     assert str(former) in json.loads(Path(get_record_path()).read_text())["federations"][-1]["runs"]
     net.write_text("WIDTH = 10\n")
     assert f"the earlier run stays in {former}" in student.deploy("--apply").out
+
+
+@pytest.mark.parametrize("record", ["missing", "without code"])
+def test_a_run_goes_on_without_the_files_that_git_ignores(students, monkeypatch, record) -> None:
+    student = students[0]
+    monkeypatch.syspath_prepend(student.folder)
+    student.tree["model"] = "ignoring_package:build"
+    for name in ("__init__.py", "login.json", "scratch.py"):
+        write_file(student.folder / "ignoring_package" / name, "[8]")
+    run = store_run_under_another_hash(student, record)
+    record_code(load_resolved_config(student.folder / "tree.yaml", []), run, resumes=False)
+    write_file(student.folder / ".gitignore", "login.json\nscratch.py")
+    for _ in range(2):
+        assert student.deploy("--apply").code == 0 and get_run_in_use() == run
+    assert not Path(student.paths.code, "ignoring_package/login.json").exists()
 
 
 @pytest.mark.parametrize("is_upgraded_first", [False, True])
