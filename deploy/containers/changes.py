@@ -102,31 +102,31 @@ def check_project_unchanged(topology: Path, overrides: Sequence[str]) -> None:
 def format_restart_commands(run: Path | None, needs_new_file: bool = False) -> str:
     """Return the commands that replace the containers, as indented lines.
 
+    The volumes stay, since they also hold other runs, the devices' models and privacy ledgers.
+
     Args:
-        run: a run folder, which the commands copy before they delete the volumes; None: the volumes
-            stay.
+        run: a run folder, which the commands rename so that a new run begins; None: it goes on.
         needs_new_file: whether the commands write the compose file again.
     """
     origin = ComposeOrigin.from_environment()
     file = format_file_name(origin.project)
     compose = origin.format_compose_command()
     profile = f" --profile {layout.LATER_PROFILE}" if origin.has_later_nodes else ""
-    commands = []
-    if run is not None:
-        prefix = origin.get_container_prefix(run)
-        copy = make_copy_name(prefix)
-        words = ["docker", "cp", f"{prefix}-{CLOUD}:{run}", copy]
-        commands.append(escape_unprintable(shlex.join(words)))
-        if origin.has_app:
-            commands.append(f"docker cp {prefix}-{CLOUD}:{layout.WORK_PATH} {copy}")
-    # Before the file is replaced, since only the old one knows the volumes of removed nodes.
-    commands.append(f"{compose}{profile} down{' -v' if run else ''} --remove-orphans")
-    commands = [" && ".join(commands)]  # if a copy fails, the volumes must stay
+    # Before the file is replaced, since only the old one knows the networks of removed nodes.
+    commands = [f"{compose}{profile} down --remove-orphans"]
     if needs_new_file:
         commands.append(origin.command or f"(the `hierfl compose` in line 1 of {file}) > {file}")
+    if run is not None:
+        words = [CLOUD, "-T", str(run), str(run.with_name(make_copy_name(run.name)))]
+        arguments = escape_unprintable(shlex.join(words))
+        commands.append(f"{compose} run --rm --no-deps --entrypoint mv {arguments}")
     commands.append(f"{compose} up")
-    loss = ["-v also deletes other runs, devices' own models and privacy ledgers."] if run else []
-    return "\n".join([*(f"  {command}" for command in commands), *loss])
+    if run is None or not origin.has_app:
+        return "\n".join(f"  {command}" for command in commands)
+    # The ServerApp may overwrite its own files, so no run may begin if their copy has failed.
+    prefix = origin.get_container_prefix(run)
+    commands.insert(0, f"docker cp {prefix}-{CLOUD}:{layout.WORK_PATH} {make_copy_name(prefix)}")
+    return " &&\n".join(f"  {command}" for command in commands)
 
 
 def _list_run_differences(config: Config, run: Path) -> list[str]:

@@ -68,7 +68,7 @@ FIRST_CONTACT_S = 15.0
 MAX_CALL_S = 15.0
 """The most seconds of a failed call that count as waiting; it may have worked for long before."""
 
-FULL_DISK_HINT = "Free some space there; `hierfl clean` removes what experiments have left."
+FULL_DISK_HINT = "Free some space there."
 
 SUDO_HINT = "Log in as root, or give the password that sudo wants with --ask-sudo."
 

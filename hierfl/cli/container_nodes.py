@@ -68,7 +68,7 @@ def describe_new_run(folder: Path) -> str:
         return ""
     from hierfl.deploy.containers.changes import format_restart_commands
 
-    return f"; to copy it and train again:\n{format_restart_commands(folder)}"
+    return f"; to keep it and train again:\n{format_restart_commands(folder)}"
 
 
 def _enter_memory_watch(name: str, uses_compose: bool) -> NoReturn:

@@ -243,8 +243,6 @@ def remove(
     Models and results stay unless --purge is given. Data always stay.
 
     Example: hierfl deploy remove topology.yaml
-
-    Example: hierfl deploy remove topology.yaml --purge
     """
     from hierfl.deploy.ssh.remove import remove_deployment
 

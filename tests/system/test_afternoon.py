@@ -120,8 +120,10 @@ def test_from_an_own_model_to_labelled_curves(tmp_path: Path) -> None:
         )
         assert json.loads(last)["model_sha256"] == json.loads(expected)["model_sha256"]
 
-        assert "work/thesis" in type_next("hierfl deploy remove")
+        assert "the runs stay" in type_next("hierfl deploy remove")
         assert not lines
+        lines.append("hierfl deploy remove tree.yaml --purge")
+        assert "work/thesis" in type_next("hierfl deploy remove")
         for machine in lab.machines.values():
             after = list_paths(machine)
             assert after >= before[machine]

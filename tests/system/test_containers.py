@@ -179,6 +179,11 @@ def test_the_demo_in_a_fresh_clone(engine, clone, direct_demo, tmp_path, record_
     assert {*clone.rglob("*")} == files
 
 
+RENAME_DEMO_RUN = (
+    "docker compose run --rm --no-deps --entrypoint mv cloud -T /state/demo /state/demo-"
+)
+
+
 @with_engines(DOCKER)
 def test_the_tutorials_changes_of_the_demo(engine, clone, tmp_path):
     """The first run is interrupted, which saves most of its rounds."""
@@ -197,7 +202,8 @@ def test_the_tutorials_changes_of_the_demo(engine, clone, tmp_path):
         check_output_of_the_tutorial(engine.run_in_shell("docker compose up", clone, fails=True), 1)
         assert not demo.list_running()
         demo.type("docker cp demo-cloud:/state/demo run")
-        demo.type("docker compose down -v")
+        demo.type("docker compose down")
+        demo.type(f"{RENAME_DEMO_RUN}cnn")
         assert "round 5/5" in train_until("is finished")
         assert find_advice(demo, "Apply it to new data") in list_documented_commands()
         check_that_the_advice_classifies_a_picture(demo, side=28)
@@ -205,10 +211,13 @@ def test_the_tutorials_changes_of_the_demo(engine, clone, tmp_path):
         edit(topology, "devices: 3", "devices: 4")
         output = engine.run_in_shell("docker compose up", clone, fails=True)
         check_output_of_the_tutorial(output, 2)
-        demo.type("docker compose down -v")
+        demo.type("docker compose down")
         demo.type(re.search("docker run .* > compose.yaml", output)[0])
+        demo.type(f"{RENAME_DEMO_RUN}mlp")
         expected = run_directly(topology, tmp_path / "direct")
         assert f"model {expected}" in train_until("is finished")
+        engine.run_in_shell("docker cp demo-cloud:/state/demo-mlp second", tmp_path)
+        assert summary(tmp_path / "second")["devices"] == 6
 
 
 def edit(file, old, new):
@@ -492,11 +501,13 @@ def test_the_printed_commands_start_a_changed_federation(project, tmp_path, inse
         project.engine.run_in_shell("docker compose up -d", project.folder, adviser == "setup")
         project.wait_for_log(adviser, "docker compose up")
         assert project.inspect("cloud", ".RestartCount") == "0"
-        for command in re.findall("(?m)^    ((?:docker|hierfl) .*)", project.read_log(adviser)):
+        advice = project.read_log(adviser)
+        for command in re.findall("(?m)^    ((?:docker|hierfl) .*)", advice):
             project.engine.run_in_shell(command, project.folder)
         assert f"model {run_directly(topology, tmp_path / 'direct')}" in project.read_log("cloud")
-    (kept,) = project.folder.glob("demo-*")
-    assert summary(kept)["rounds"] == 3
+        kept = next(re.finditer(r"/state/demo-[\d-]+", advice))[0]
+        project.engine.run_in_shell(f"docker cp demo-cloud:{kept} kept", project.folder)
+    assert summary(project.folder / "kept")["rounds"] == 3
 
 
 @with_engines(DOCKER)

@@ -371,6 +371,6 @@ def _make_refusal(deployed: str, is_active: bool, other_command: str) -> RunFail
         return RunFailed(
             f"in use by {other_command}",
             "Repeat this command when that one has ended. If it was killed, the machine is free\n"
-            f"{CLAIM_S} s after its trial, which `hierfl clean` ends and removes.",
+            f"{CLAIM_S} s after its trial, whose results the killed command fetches if repeated.",
         )
     return None

@@ -187,9 +187,7 @@ class HostRunner:
                 lambda machine: machine.release(self._kept_attempts, stops),
             )
         if left := [name for name, result in results.items() if result is not None]:
-            print_warning(
-                f"{', '.join(left)} could not be cleaned up; `hierfl clean` does it later"
-            )
+            print_warning(f"{', '.join(left)} could not be cleaned up")
 
     def plan(self, runs: Mapping[Path, Config]) -> None:
         """Check the runs that will follow, by folder, so that one installation serves them all.

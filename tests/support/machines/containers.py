@@ -184,7 +184,7 @@ class Project:
 
     @contextmanager
     def remove_afterwards(self, down: str = "docker compose down -v") -> Iterator[Project]:
-        """Type the command that removes the project when the block ends; nothing may be left."""
+        """Remove the project with its volumes when the block ends; nothing may be left."""
         assert not self.engine("volume", "ls", "-q", self._filter), "this project is somebody's"
         try:
             yield self
@@ -193,7 +193,7 @@ class Project:
                 print(f"--- {name}\n{self.engine('logs', name, fails=True)[-2000:]}")
             raise
         finally:
-            self.type(down)
+            self.engine.run_in_shell(down, self.folder)
         assert not self.engine("ps", "-aq", self._filter)
         assert not self.engine("volume", "ls", "-q", self._filter)
         if self.engine is not PODMAN:  # podman-compose keeps the networks that are not internal

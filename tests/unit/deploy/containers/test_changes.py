@@ -17,6 +17,7 @@ from hierfl.deploy.containers import layout
 from hierfl.deploy.containers.changes import (
     OutdatedProjectError,
     check_project_unchanged,
+    format_restart_commands,
 )
 from hierfl.deploy.containers.compose import render_compose_file
 from hierfl.planning.plan import resolve_config
@@ -95,7 +96,8 @@ def test_other_training_needs_only_a_new_run(compose, key):
     store_run()
     check_project_unchanged(TOPOLOGY, [])
     hint = find_refusal(EDGES).hint
-    assert hint.index("docker cp demo-cloud:state/demo ") < hint.index("docker compose down -v")
+    assert re.search(r"--entrypoint mv cloud -T state/demo state/demo-[\d-]+\n", hint)
+    assert " -v" not in hint
     assert "hierfl compose" not in hint
 
 
@@ -134,13 +136,12 @@ def test_another_name_keeps_the_volumes(compose):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("copy_code", [0, 1])
-def test_the_volumes_are_deleted_only_after_a_copy(compose, copy_code):
-    compose()
-    store_run()
-    commands = find_refusal(EDGES + "model: mlp").hint.splitlines()[1:-1]
+def test_an_app_begins_anew_only_after_a_copy_of_its_files(monkeypatch, copy_code):
+    monkeypatch.setenv(ORIGIN_VARIABLE, '{"name": "demo", "has_app": true}')
+    commands = format_restart_commands(Path("state/demo")).splitlines()
     docker = f'docker() {{ echo "$@"; [ $1 != cp ] || return {copy_code}; }}'
-    calls = subprocess.check_output(["sh", "-c", "\n".join([docker, *commands])], text=True)
-    assert ("down -v" in calls) == (copy_code == 0)
+    calls = subprocess.check_output(["sh", "-c", "\n".join([docker, *commands, ":"])], text=True)
+    assert ("compose up" in calls) == (copy_code == 0)
 
 
 def test_the_setup_looks_for_no_module_in_a_volume():
@@ -161,9 +162,8 @@ def test_the_commands_for_a_second_copy_leave_the_first_alone(compose):
     compose(project_name="second")
     store_run()
     hint = find_refusal(EDGES.replace("west", "north")).hint
-    assert "docker cp second-cloud:" in hint
     assert "--project-name second > compose.second.yaml" in hint
-    assert hint.count("docker compose") == hint.count("docker compose -f compose.second.yaml") == 2
+    assert hint.count("docker compose") == hint.count("docker compose -f compose.second.yaml") == 3
 
 
 def test_a_command_with_a_secret_is_not_printed(compose):
@@ -192,7 +192,7 @@ def test_the_cloud_of_a_compose_file_advises_no_option(hierfl, monkeypatch):
     monkeypatch.setenv(ORIGIN_VARIABLE, '{"name": "demo"}')
     monkeypatch.setattr("hierfl.cli.container_nodes._wait_if_outdated", nullcontext)
     message = start_cloud_with_other_model(hierfl, monkeypatch)
-    assert "docker compose down -v" in message
+    assert "--entrypoint mv cloud" in message
     assert "--out" not in message
 
 
