@@ -1,4 +1,4 @@
-"""Keeps results under another name before a run starts over, or a node gets another model."""
+"""Keeps results before a run starts over or goes on, or a node gets another model."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from itertools import count
 from pathlib import Path
 
 from hierfl.file_names import NodeFiles, RunFiles
-from hierfl.process.replace_file import rename_path, replace_file, sync_folder
+from hierfl.process.replace_file import rename_path, replace_file, sync_files, sync_folder
 
 _WEIGHTS_FILES = (
     RunFiles.WEIGHTS,
@@ -78,6 +78,30 @@ def move_results_aside(folder: Path, with_checkpoints: bool = False) -> Path:
         secret.unlink()
     sync_folder(earlier)
     sync_folder(folder)
+    return earlier
+
+
+def copy_finished_run(folder: Path) -> Path:
+    """Copy a run's models and metrics to a new run folder within it, and return that folder.
+
+    Raises:
+        OSError: if this fails; no copy is left then.
+    """
+    earlier = copy_results_aside(folder, ())
+    try:
+        for path in [path for pattern in _RESULT_PATTERNS for path in folder.glob(pattern)]:
+            target = earlier / path.relative_to(folder)
+            target.parent.mkdir(exist_ok=True)
+            if path.is_dir():
+                shutil.copytree(path, target, copy_function=link_or_copy)
+            elif path.name in _WEIGHTS_FILES:
+                link_or_copy(path, target)
+            else:  # the run appends to its logs
+                shutil.copy2(path, target)
+        sync_files(earlier)
+    except OSError:
+        shutil.rmtree(earlier, ignore_errors=True)
+        raise
     return earlier
 
 

@@ -27,7 +27,7 @@ from hierfl.process.replace_file import replace_file
 from hierfl.process.service_advice import choose_advice
 from hierfl.quoting import format_shell_command, quote_shell_path
 from hierfl.runs.code_record import record_code
-from hierfl.runs.earlier_results import has_results
+from hierfl.runs.earlier_results import copy_finished_run, has_results
 from hierfl.runs.failure import record_failure
 from hierfl.runs.locks import find_lock_holder, hold_lock
 from hierfl.runs.results import read_metrics
@@ -160,7 +160,8 @@ def change_run_config(
 
     Two kinds of change are allowed. Keys that may differ between nodes can get new values, such as
     `data.root` when the data have moved. And a run, finished or not, can get more rounds; the
-    summary of a finished run is then renamed to summary-ROUNDS.json.
+    results of a finished run are then copied to earlier-N, and its summary is renamed to
+    summary-ROUNDS.json.
 
     Args:
         folder: the run folder.
@@ -206,6 +207,8 @@ def change_run_config(
         if has_trained_checkpoint(folder):
             check_fit(folder)
             notes = []  # nothing has moved, and the resumed run says them again
+        if summary.exists() and has_results(folder):
+            notes.append(f"the former model is kept in {copy_finished_run(folder)}")
         renamed_summary = folder / RunFiles.EARLIER_SUMMARY.format(rounds=former_rounds)
         with suppress(FileNotFoundError):
             summary.rename(renamed_summary)

@@ -266,3 +266,21 @@ def test_runs_that_begin_in_the_same_second_have_folders_of_their_own(
     assert len(set(places)) == 4
     assert all(place.parent == Path("runs") for place in places)
     assert all(place.name.startswith("demo-2") for place in places)
+
+
+def test_an_extended_run_keeps_its_former_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: Config
+) -> None:
+    monkeypatch.setattr("hierfl.runs.folder.check_resumable", lambda *_: [])
+    place = claim(config, tmp_path / "run")
+    names = ["summary.json", "model.safetensors", "best.json", "checkpoints/a.model/model.json"]
+    for name in names:
+        (place / name).parent.mkdir(parents=True, exist_ok=True)
+        (place / name).write_text(name)
+    notes = change_run_config(place, ["algorithm.rounds=800"])
+    earlier = place / "earlier-1"
+    assert notes[0] == f"the former model is kept in {earlier}"
+    assert [(earlier / name).read_text() for name in names] == names
+    assert load_config(earlier / "config.yaml").algorithm.rounds == config.algorithm.rounds
+    change_run_config(place, ["algorithm.rounds=800"])  # as after an interruption
+    assert not (place / "earlier-2").exists()
