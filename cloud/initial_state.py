@@ -97,19 +97,21 @@ class FormerModel:
         test_samples: the cloud's samples with that model's scaling; None: the same samples as for
             the models of later rounds.
         warnings: see `InitialModel.doubts`.
+        data_facts: see `InitialModel.data_facts`.
     """
 
     obstacle: str = ""
     test_samples: SampleSet | None = None
     warnings: tuple[str, ...] = ()
+    data_facts: Facts | None = None
 
     @classmethod
     def from_initial_model(cls, config: Config, data: NodeData, start: InitialModel) -> FormerModel:
         """Return how to evaluate the model that the run starts from, given the cloud's data."""
-        warnings = start.doubts
         if start.former_facts is None or should_evaluate_at_devices(config, data.test):
-            return cls(start.difference, None, warnings)
-        return cls("", prepare_evaluation_samples(config, data, start.former_facts), warnings)
+            return cls(start.difference, None, start.doubts, start.data_facts)
+        samples = prepare_evaluation_samples(config, data, start.former_facts)
+        return cls("", samples, start.doubts, start.data_facts)
 
 
 @dataclass(frozen=True)
@@ -210,6 +212,10 @@ class CloudInitialState:
         stores_facts = enrol is not None or bool(data.shared_classes)
         stored = load_global_facts(enrolment_store.join_run(run)) if stores_facts else None
         data, facts = _collect_facts(config, data, enrol, stored, resumed)
+        if config.data.is_own and stored is not None:
+            enrolled = load_data_findings(enrolment_store.join_run(run))
+        if _has_device_data(enrolled):
+            data = data.keep_separate_test_set()
         open_descent = partial(open_run_descent, config, out, is_resumed=bool(resumed_run))
         if resumed_run:
             config = _drop_unneeded_start(config)
@@ -234,8 +240,6 @@ class CloudInitialState:
         initial = cls(start.task, model, plan, test, checkpoints, run, faults, common, former)
         initial = initial.with_descent(open_descent(is_start_unfit=start.is_start_unfit))
         if config.data.is_own:
-            if stored is not None:
-                enrolled = load_data_findings(enrolment_store.join_run(run))
             warnings = (*enrolled.warnings, *_describe_class_names(facts))
             return replace(initial, warnings=warnings, class_skew=enrolled.class_skew)
         found = _inspect_shared_data(config, data, facts)
@@ -269,6 +273,12 @@ def _collect_facts(
         if config.data.is_own:
             resumed.check_own_data(CLOUD, data, facts)
     return data, facts
+
+
+def _has_device_data(enrolled: DataFindings) -> bool:
+    """Return whether the enrolment has found that the cloud's data are those of a device."""
+    warnings = enrolled.warnings
+    return any(line.startswith(f"{CLOUD}, ") and "have the same data" in line for line in warnings)
 
 
 def _drop_unneeded_start(config: Config) -> Config:

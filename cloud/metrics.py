@@ -153,7 +153,8 @@ class Summary:
             and total_epsilon, which no device exceeds in all its runs together.
         unchanged: the parameters that the run has not changed; None: there are none.
         worse_than_former: with `repeat`, if the previous run's model was kept: the `metric`, and
-            its values for the `former` and the `new` model. Otherwise None.
+            its values for the `former` and the `new` model, or the `reason` why they cannot be
+            compared. Otherwise None.
         failures: with a Flower app, the nodes that have failed, with the last reason of each.
         messages_up: with a Flower app, the number of replies that its ServerApp got.
         messages_down: with a Flower app, the number of messages that its ServerApp sent.

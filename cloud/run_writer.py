@@ -269,6 +269,8 @@ class RunWriter:
             "model_sha256": sha256,
             **make_descent_entry(self._descent),
         }
+        if self._config.personal and name != RunFiles.BEST_WEIGHTS:
+            run_details["metrics"] = {}  # they are those of the devices' own models
         if evaluation.coverage is not None and evaluation.coverage.missing:
             run_details[COVERAGE_KEY] = evaluation.coverage.to_counts()
         if name == RunFiles.BEST_WEIGHTS and self._config.evaluate.prefer_best:
@@ -354,6 +356,8 @@ class RunWriter:
         self._warn_of_late_evaluations(selection, coverage)
         summary = self._add_device_shares(summary, state)
         summary = self._add_advice(summary, state, wall, evaluation_wait_s)
+        if worse is not None and "reason" in worse:  # these metrics hide what it has forgotten
+            summary = replace(summary, figures={}, worst=None, best=None)
         if worse is not None:
             log.warning("%s", describe_worse_model(worse))
         else:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import math
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeGuard
@@ -25,6 +24,11 @@ log = logging.getLogger(__name__)
 
 NOISE_MARGIN_STDS = 2.0
 """With noisy metrics, an earlier model stays only if it leads by so many noise deviations."""
+
+_NO_METRIC_REASON = (
+    "there were no metrics to compare. Set data.validation, or put test data at the cloud"
+)
+_OTHER_DEVICES_REASON = "other devices have evaluated the two models. Wait for the next run"
 
 
 def find_former_metrics_file(config: Config, out: Path) -> Path | None:
@@ -54,34 +58,28 @@ class ModelSelection:
         settings: the metric and the criteria for stopping.
         former_metrics_file: see `find_former_metrics_file`. The metrics are stored in a file
             because a resumed run no longer has the former model.
-        warn: receives the warning that the former model is replaced without a comparison.
 
     Attributes:
         former_metrics_file: the file for the previous run's metrics; None if this run need not beat
             that run.
         best: the round of the best model so far, and its value of the metric; None: no evaluation.
         best_coverage: the devices and samples on which that value was measured; None: unknown.
+        kept_coverage: the same for the model that nodes would keep.
         late_evaluations: the number of evaluations for which a connected device was late.
         stop_reason: the reason for stopping early; "" while the run should continue.
     """
 
-    def __init__(
-        self,
-        settings: Evaluate,
-        former_metrics_file: Path | None = None,
-        warn: Callable[[str], None] = log.warning,
-    ) -> None:
+    def __init__(self, settings: Evaluate, former_metrics_file: Path | None = None) -> None:
         self.former_metrics_file = former_metrics_file
         self.best: tuple[int, float] | None = None
         self.best_coverage: Coverage | None = None
+        self.kept_coverage: Coverage | None = None
         self.late_evaluations = 0
         self.stop_reason = ""
         self._settings = settings
-        self._warn = warn
         self._sign = 1 if settings.higher_is_better else -1
         self._evaluations_since_best = 0  # evaluations without an improvement
         self._kept_value: float | None = None  # the metric of the model that nodes would keep
-        self._kept_coverage: Coverage | None = None
         self._best_noise = 0.0  # the standard deviation of the noise in the best value
         self._kept_noise = 0.0
         self._incomplete_evaluations = 0  # in a row, without some devices of `best_coverage`
@@ -153,7 +151,7 @@ class ModelSelection:
         if is_best or self.best is None or not self._settings.keep_best:
             self._kept_value = value
             self._kept_noise = noise
-            self._kept_coverage = coverage
+            self.kept_coverage = coverage
         if self.best is not None and not is_late:
             self._check_early_stopping(*self.best)
         return is_best
@@ -202,36 +200,39 @@ class ModelSelection:
         elif patience is not None and self._evaluations_since_best >= patience:
             self.stop_reason = f"{metric} has not improved for {patience} evaluations; best: {when}"
 
+    def _read_former_record(self) -> dict[str, Any]:
+        if self.former_metrics_file is not None:
+            with suppress(OSError, ValueError, TypeError):
+                return dict(json.loads(self.former_metrics_file.read_bytes()))
+        return {}
+
+    def read_former_coverage(self) -> Coverage | None:
+        """Return the devices and samples on which this run has evaluated the former model."""
+        return Coverage.from_record(self._read_former_record())
+
     def find_regression(self) -> dict[str, Any] | None:
-        """Return the metric and both values if the model is worse than the last run's, or None."""
+        """Return `Summary.worse_than_former` unless the metric is as good as the former model's."""
         if self.former_metrics_file is None:
             return None
         metric = self._settings.metric
-        former = None
-        former_coverage = None
-        former_noise = 0.0
+        record = self._read_former_record()
+        former = record.get(metric)
+        former_noise = record.get(metric + NOISE_SUFFIX) or 0.0
         new = self._kept_value
-        with suppress(OSError, ValueError, KeyError, TypeError):
-            record = json.loads(self.former_metrics_file.read_bytes())
-            former = float(record[metric])
-            former_coverage = Coverage.from_record(record)
-            former_noise = float(record.get(metric + NOISE_SUFFIX, 0.0))
-        if former is None:
-            self._warn(f"the last model has no {metric} on held-out data: it is replaced")
+        if metric not in record:
+            return {"metric": metric, "reason": _NO_METRIC_REASON}
+        if not _is_finite(former) and _is_finite(new):
             return None
-        kept = self._kept_coverage
-        if _is_finite(new) and kept is not None and not is_same_group(kept, former_coverage):
+        kept = self.kept_coverage
+        is_comparable = is_same_group(kept, Coverage.from_record(record))
+        if _is_finite(new) and kept is not None and not is_comparable:
             common = kept.versus_former
             if common is None or not _is_finite(common.earlier):
-                self._warn("the last model was evaluated on other devices: it is replaced")
-                return None
+                return {"metric": metric, "reason": _OTHER_DEVICES_REASON}
             former = common.earlier
             new = common.new
-        gaps = [coverage.describe_gap() for coverage in (kept, former_coverage) if coverage]
-        if gap := next(filter(None, gaps), ""):
-            self._warn(f"the new model was compared with the last one{gap}")
         margin = NOISE_MARGIN_STDS * math.hypot(self._kept_noise, former_noise)
-        if _is_finite(new) and self._sign * new + margin >= self._sign * former:
+        if _is_finite(new) and _is_finite(former) and self._sign * (new - former) + margin >= 0:
             return None
         return {"metric": metric, "former": former, "new": new}
 

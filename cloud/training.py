@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
@@ -21,6 +21,7 @@ from hierfl.cloud.initial_state import CloudInitialState
 from hierfl.cloud.latest_model import LatestModelWriter
 from hierfl.cloud.metrics import Figures
 from hierfl.cloud.network_account import NetworkAccount
+from hierfl.cloud.replacement import ModelReplacement
 from hierfl.cloud.run_writer import EnergyReader, RunWriter
 from hierfl.cloud.selection import ModelSelection, find_former_metrics_file
 from hierfl.cloud.strategy import HierarchicalStrategy
@@ -106,9 +107,9 @@ class CloudTraining:
             config, initial, out, view, grid.now, read_energy, network, warnings, work_history
         )
         self._latest_model = LatestModelWriter(self._run_writer, out)
-        self._selection = ModelSelection(
-            config.evaluate, _plan_former_evaluation(config, initial, out, warn), warn
-        )
+        self._selection = ModelSelection(config.evaluate, find_former_metrics_file(config, out))
+        self._replacement = ModelReplacement(config, initial, out, self._selection)
+        self._can_evaluate_former = not initial.former.obstacle
         placer = make_placer(config, CLOUD, grid)
         if placer is not None and initial.checkpoints is not None:
             placer.record_folder = initial.checkpoints.notes_path.parent
@@ -169,8 +170,9 @@ class CloudTraining:
             self._report_node_warnings()
             self._evaluator.wait_for_pending()
             on_error.pop_all()
-        worse = selection.find_regression()
         best = self._rounds.best if self._config.evaluate.keep_best and selection.best else 0
+        kept_round = (best or state.round) - 1
+        worse = self._replacement.judge_model(kept_round, state.round - 1, state.missed_rounds)
         # The grid announces to the nodes which round's base they should keep as the result.
         self._grid.best = NO_IMPROVEMENT_ROUND if worse else best or state.round
         final_checksums = (
@@ -197,7 +199,8 @@ class CloudTraining:
             self._update_best_model(
                 line["round"], get_line_metrics(line), Coverage.from_record(line), is_last
             )
-        if self._selection.former_metrics_file and self._state.round == 1:
+        is_compared = self._selection.former_metrics_file and self._can_evaluate_former
+        if is_compared and self._state.round == 1:
             self._evaluator.start_evaluation(0, self._state)
         for state in self._iter_unevaluated_states():
             assert state.last_result is not None
@@ -250,6 +253,8 @@ class CloudTraining:
         """Handle a round's evaluation; round 0 is the model of the previous run."""
         is_last = evaluation.round == self._config.algorithm.rounds
         coverage = evaluation.coverage
+        if not evaluation.round and evaluation.baselines is not None:
+            self._replacement.save_former_baselines(evaluation.baselines)
         if self._update_best_model(evaluation.round, evaluation.metrics, coverage, is_last):
             # Save before the round's line is written: a restart does not evaluate such rounds
             # again.
@@ -287,17 +292,6 @@ def _show_warning(view: View, line: str) -> None:
 def _log_result_warning(warnings: ResultWarnings, line: str) -> None:
     log.warning("%s", line)
     warnings.add(line, is_shown=True)
-
-
-def _plan_former_evaluation(
-    config: Config, initial: CloudInitialState, out: Path, warn: Callable[[str], None]
-) -> Path | None:
-    """Return the file for the last model's metrics; None if the models are not compared."""
-    file = find_former_metrics_file(config, out)
-    if file is not None and initial.former.obstacle:
-        warn(f"the last model is replaced without a comparison: {initial.former.obstacle}")
-        return None
-    return file
 
 
 def _choose_aggregation(

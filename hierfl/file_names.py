@@ -32,6 +32,8 @@ class RunFiles:
     # Not `WEIGHTS`, which would be loaded into a topology's network.
     APP_WEIGHTS = "app-model.safetensors"
     FORMER = "former.json"
+    FORMER_BASELINE = "former-baseline.json"
+    SCOPE = "scope.json"  # with `repeat`: on what the run's model was trained and tested
     DESCENT = "descent.json"  # with `repeat`: the models that the run builds on
     BASELINE = "baseline.json"
     BEST_BASELINE = "best-baseline.json"
@@ -58,7 +60,9 @@ class RunFiles:
     APP_FILES = "app-files"
     HOSTS_OWNER = ".hosts.owner"  # in `--out`: the name by which the hosts know its commands
     EARLIER_SUMMARY = "summary-{rounds}.json"  # of a run that was then continued
-    EARLIER_RESULTS = "earlier"  # with -1, -2, ...: the results before a run started over
+    EARLIER_RESULTS = (
+        "earlier"  # with -1, -2, ...: the results before a run started over or went on
+    )
 
 
 RUN_ID_PATTERN = re.compile(r"[0-9a-f]{32}")

@@ -61,7 +61,7 @@ def format_summary_lines(
     """
     record = parse_adaptation_record(summary.adaptation)
     answers = {
-        "How good is the model?": _describe_quality(summary, folder, record),
+        "How good is the model?": _describe_quality(summary, folder, config, record),
         "Did federating help?": _describe_benefit(summary, config, record),
         "What did it cost?": _describe_cost(summary, config),
         "What next?": chain(
@@ -81,16 +81,21 @@ def format_summary_lines(
 
 
 def _describe_quality(
-    summary: Summary, folder: Path, record: AdaptationRecord | None
+    summary: Summary, folder: Path, config: Config | None, record: AdaptationRecord | None
 ) -> Iterator[str]:
     best = read_best_evaluation(folder) if summary.best else None
-    if best is None or best[0] == summary.rounds:
-        yield _describe_metrics(summary.figures)
+    subject = "It"
+    if config is not None and config.personal:  # the run folder's weights lack these parameters
+        subject = "With each device's personal parameters and on its own samples, it"
+    if "reason" in (summary.worse_than_former or ()):
+        yield "That is not known, so it is not used."
+    elif best is None or best[0] == summary.rounds:
+        yield _describe_metrics(summary.figures, subject=subject)
         yield from _describe_samples(summary, summary.evaluated_on)
         yield from format_baseline_lines(folder, summary.rounds, summary.figures)
     else:
         use = "" if summary.worse_than_former or summary.usable_by else ", which `predict` uses"
-        yield _describe_metrics(best[1], f" in its best round ({best[0]}){use}")
+        yield _describe_metrics(best[1], f" in its best round ({best[0]}){use}", subject)
         counts = (summary.best or {}).get(COVERAGE_KEY, summary.evaluated_on)
         yield from _describe_samples(summary, counts)
         yield from format_baseline_lines(folder, *best)
@@ -112,13 +117,13 @@ def _describe_quality(
         yield f"note: {better}"
 
 
-def _describe_metrics(metrics: Figures, when: str = "") -> str:
+def _describe_metrics(metrics: Figures, when: str = "", subject: str = "It") -> str:
     if not metrics:
         return "It was not evaluated."
     if "mse" in metrics and len({format_metric("", metrics.get(n)) for n in ("mse", "loss")}) == 1:
         repeated = ("loss", f"loss{NOISE_SUFFIX}")
         metrics = {name: value for name, value in metrics.items() if name not in repeated}
-    return f"It reaches {format_metrics(metrics)}{when}."
+    return f"{subject} reaches {format_metrics(metrics)}{when}."
 
 
 def _describe_samples(summary: Summary, counts: Mapping[str, int] | None) -> Iterator[str]:

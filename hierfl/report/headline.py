@@ -37,7 +37,7 @@ def _describe_run(run: RunResult) -> str:
         time += " of simulated time"
     sentence = f"After {rounds} in {time}"
     metric = run.main_metric
-    if (found := _find_last_value(run, metric)) is not None:
+    if run.has_score and (found := _find_last_value(run, metric)) is not None:
         round_, value = found
         sentence += f", the {format_column_label(metric)} is {format_metric(metric, value)}"
         sentence += run.describe_coverage_gap(metric)
@@ -70,11 +70,14 @@ def _describe_run(run: RunResult) -> str:
 
 
 def _describe_runs(runs: Sequence[RunResult]) -> str:
-    metric = runs[0].main_metric
+    scored = [run for run in runs if run.has_score]
+    if not scored:
+        return "No run has a score."
+    metric = scored[0].main_metric
     label = format_column_label(metric)
     values = sorted(
         (found[1], run.label + run.describe_coverage_gap(metric))
-        for run in runs
+        for run in scored
         if (found := _find_last_value(run, metric))
     )
     if not values:

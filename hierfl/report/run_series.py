@@ -81,6 +81,11 @@ class SeriesRun:
         metric = self.score_metric
         score = self.read_score(metric)
         text = "no score"
+        worse = drop_shared_metrics(run.summary or {}).get("worse_than_former")
+        if worse and "reason" in worse:
+            return f"{text} (not used)"
+        if metric == "train_loss":
+            score = None
         if score is not None:
             text = f"{format_column_label(metric)} {format_metric(metric, score)}"
             for other in self._list_score_metrics()[1:]:
@@ -93,9 +98,9 @@ class SeriesRun:
         if run.summary is None:
             rounds = run.metrics[-1]["round"] if run.metrics else 0
             return f"{text} (unfinished, {format_count(rounds, 'round')})"
-        if drop_shared_metrics(run.summary).get("worse_than_former"):
+        if worse:
             return f"{text} (worse, not used)"
-        if score != run.metrics.last(metric):  # the curve ends elsewhere
+        if score not in (None, run.metrics.last(metric)):  # the curve ends elsewhere
             return f"{text} (best round)"
         return text
 

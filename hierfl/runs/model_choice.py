@@ -115,8 +115,10 @@ class ModelChoice:
         """
         summary = read_summary_or_empty(self.folder)
         if worse := summary.get("worse_than_former"):
-            values = _compare_values(worse["metric"], worse["former"], worse["new"])
             series = escape_unprintable(str(self.folder.resolve().parent))
+            if "reason" in worse:
+                return f"the model before this run may know more; {series} selects the kept one"
+            values = _compare_values(worse["metric"], worse.get("former"), worse.get("new"))
             return f"the model before this run is better ({values}); {series} selects the kept one"
         best = _get_best_entry(summary)
         if self.is_best or best.get("round") in (None, summary.get("rounds")):

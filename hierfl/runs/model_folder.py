@@ -32,7 +32,7 @@ from hierfl.runs.descent import DESCENT_KEY, REPEATED_KEY, Fate, TracedModel
 from hierfl.runs.device_scaling import NO_THRESHOLD_WARNING, POOLED_SCALING_KEY
 from hierfl.runs.earlier_results import find_unused_path, has_results, link_or_copy
 from hierfl.runs.kept_models import keep_model, retire_settled_models, trace_model_folder
-from hierfl.runs.stored_model import STORED_CONFIG_KEYS, parse_model_json
+from hierfl.runs.stored_model import HELD_OUT_SHARE_KEY, STORED_CONFIG_KEYS, parse_model_json
 from hierfl.shipping.project_files import list_project_files
 
 log = logging.getLogger(__name__)
@@ -97,6 +97,7 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
         **hide_value_secrets("", settings, for_model=True),
         "input_kind": facts.input_kind,
         "learnt_from": stored_facts,
+        HELD_OUT_SHARE_KEY: config.data.validation,
         # A device's own folder overrides these with `run_info`.
         **({"alarm_warning": NO_THRESHOLD_WARNING} if config.evaluate.false_alarms else {}),
         **({POOLED_SCALING_KEY: True} if config.scales_per_device else {}),

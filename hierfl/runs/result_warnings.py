@@ -210,12 +210,18 @@ def _describe_keys(summary: Mapping[str, Any]) -> Iterator[str]:
 
 
 def describe_worse_model(worse: Mapping[str, Any]) -> str:
-    """Return the message that a new model was rejected as worse, with both metric values.
+    """Return the message that a new model was rejected, with both metric values or the reason.
 
     >>> describe_worse_model({"metric": "mse", "former": 0.25, "new": 0.5})
     'the model is worse than the last one, which stays: mse 0.5000, not 0.2500'
     """
-    new, former = (format_metric(worse["metric"], worse[key]) for key in ("new", "former"))
+    if "reason" in worse:
+        return (
+            "the last model stays, since the new one was not shown to be as good on all that it "
+            f"knows: {escape_unprintable(worse['reason'])}; or set repeat.accept_worse: true for "
+            "one run, which gives up the last model"
+        )
+    new, former = (format_metric(worse["metric"], worse.get(key)) for key in ("new", "former"))
     comparison = f"{escape_unprintable(worse['metric'])} {new}, not {former}"
     return f"the model is worse than the last one, which stays: {comparison}"
 

@@ -248,8 +248,21 @@ class RunResult:
         """Whether the run has measured, estimated or simulated the energy of its nodes."""
         return any(not math.isnan(_get_joules(row)) for row in self.metrics)
 
+    @property
+    def has_score(self) -> bool:
+        """Whether `main_metric` tells how good the model is.
+
+        The loss of the training does not, and neither does a repeated run's metric on samples that
+        lack a part of what the model in use knows.
+        """
+        worse = (self.summary or {}).get("worse_than_former")
+        is_partial = isinstance(worse, Mapping) and "reason" in worse
+        return self.main_metric != "train_loss" and not is_partial
+
     def last_figures(self) -> dict[str, str]:
         """Return the last values of `main_metric` and the loss, formatted as text, by name."""
+        if self.summary is not None and not self.has_score:
+            return {}
         last = {name: self.metrics.last(name) for name in (self.main_metric, "loss")}
         return {
             name: format_metric(name, value) + self.describe_coverage_gap(name)

@@ -20,6 +20,9 @@ from hierfl.runs.repeated import read_run_facts
 STORED_CONFIG_KEYS = {"name", "seed", "task", "model", "data"}
 """What a model needs of its run's configuration."""
 
+HELD_OUT_SHARE_KEY = "held_out_share"
+"""The key of `model.json` with the run's `data.validation`."""
+
 _PLACEHOLDER_TOPOLOGY = {"edges": [{"name": "edge", "devices": 1}]}
 """A configuration needs nodes; a model does not."""
 

@@ -45,8 +45,9 @@ class _EventLineSchema(_StrictRecord):
 
 class _WorseModelSchema(_StrictRecord):
     metric: str
-    former: StoredNumber
-    new: StoredNumber | None
+    former: StoredNumber | None = None
+    new: StoredNumber | None = None
+    reason: str = ""
 
 
 class _SummarySchema(_StrictRecord):

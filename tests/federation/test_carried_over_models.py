@@ -206,13 +206,13 @@ def test_the_last_model_is_judged_with_its_own_scaling(tmp_path, model, spread):
     assert (load_model(second).facts.deviation[0] > 20) == follows_data
 
 
-def test_a_model_that_cannot_be_applied_is_replaced_without_a_number(tmp_path, caplog):
+def test_a_model_that_cannot_be_applied_stays_without_a_number(tmp_path, caplog):
     write_table(tmp_path / "data" / "a", make_table(1))
     run_next(tmp_path, "data.validation=0.3")
     write_table(tmp_path / "data" / "a", make_table(2, kinds=("wet", "young")))
     second = run_next(tmp_path, "data.validation=0.3")
     assert not (second / "former.json").exists()
-    check_warning(second, caplog, "without a comparison: the data lack its classes dry")
+    check_warning(second, caplog, "all that it knows: the data lack its classes dry")
     check_warning(second, caplog, "does not begin with the predictions")
 
 
@@ -227,13 +227,12 @@ def test_doubts_about_the_start_model_stay_with_the_result(tmp_path, caplog):
     sets = (f"start_from={first}", "data.validation=0.4", *STILL)
     second = train(tmp_path / "2", make_table(2, shift=1e4), *sets)
     check_warning(second, caplog, "a poor start")
-    check_warning(second, caplog, "scores too well")
 
 
-def test_a_last_model_without_a_metric_is_named_with_the_result(tmp_path, caplog):
+def test_a_last_model_without_a_metric_stays(tmp_path, caplog):
     write_table(tmp_path / "data" / "a", make_table(1))
     run_next(tmp_path)
-    check_warning(run_next(tmp_path), caplog, "on held-out data: it is replaced")
+    check_warning(run_next(tmp_path), caplog, "there were no metrics to compare")
 
 
 def test_a_class_that_is_absent_for_a_night_stays_in_the_model(tmp_path):

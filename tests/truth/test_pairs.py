@@ -231,19 +231,17 @@ def test_a_pair_that_cannot_work_is_refused_by_name(pair, tmp_path, launchers):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("choices", ["start_from=on", "start_from=on resume=on"])
-@allow_warnings("held-out samples were")
-def test_a_warning_counts_the_held_out_samples_that_an_earlier_run_has_learnt(
-    choices, tmp_path, launchers, caplog
+@allow_warnings(NO_BETTER_THAN_BASELINE)
+def test_the_metrics_leave_out_the_samples_that_an_earlier_run_has_learnt(
+    choices, tmp_path, launchers
 ):
     """Fewer than 100 samples hold out exactly the share, so more rows can move the border."""
     problem = Problem(make_plain_case(parse_choices(choices)))
     trained = train(problem, tmp_path / "runs", launchers, earlier_rows=40)
-    logs = caplog.text + "".join(file.read_text() for file in trained.model_path.glob("logs/*"))
     seen = {name: rows & trained.trained_on[name] for name, rows in trained.held_out.items()}
     assert any(seen.values())
-    for name, rows in seen.items():
-        warning = f"{name}: {len(rows)} of its {len(trained.held_out[name])} held-out samples were"
-        assert (warning in logs) == bool(rows)
+    unseen = sum(len(rows - seen[name]) for name, rows in trained.held_out.items())
+    assert trained.run.summary["evaluated_on"]["samples"] == unseen
 
 
 def test_each_pair_is_either_in_a_case_or_refused():

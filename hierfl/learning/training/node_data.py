@@ -90,7 +90,11 @@ from hierfl.learning.training.target_kinds import (
     summarize_samples,
 )
 from hierfl.learning.training.tasks import Task, choose_sample_form, has_own_method, make_task
-from hierfl.learning.training.validation_split import SplitSampleIdentities, split_node_samples
+from hierfl.learning.training.validation_split import (
+    SplitSampleIdentities,
+    identify_unsplit_samples,
+    split_node_samples,
+)
 from hierfl.numerics.secret_noise import draw_secret
 from hierfl.process.held_warnings import hold_warnings
 from hierfl.runs.new_rows import load_sample_count, load_sample_hashes
@@ -154,6 +158,26 @@ class NodeData:
     def count_samples_before_split(self) -> int:
         """Return the number of training samples with those that are held out or lie in a gap."""
         return 0 if self.train is None else len(self.data.train)
+
+    def drop_learnt_samples(self) -> NodeData:
+        """Return the data without the held-out samples that an earlier run has learnt."""
+        if self.sides is None or self.test is None or not self.sides.is_learnt.any():
+            return self
+        unseen = np.flatnonzero(~self.sides.is_learnt)
+        if not len(unseen):
+            return replace(self, test=None, sides=None, held_out_groups=None)
+        test = self.test.take_subset(torch.from_numpy(unseen))
+        test.group_kind = self.test.group_kind
+        groups = self.held_out_groups
+        if groups is not None:
+            groups = np.unique(groups[unseen], return_inverse=True)[1]
+        return replace(self, test=test, sides=None, held_out_groups=groups)
+
+    def keep_separate_test_set(self) -> NodeData:
+        """Return a cloud's data without test samples, unless its loader has a test set apart."""
+        if self.data.train is not None and self.data.test is not None:
+            return self
+        return replace(self, test=None)
 
     def require_train_samples(self) -> SampleSet:
         """Return the training samples.
@@ -467,6 +491,7 @@ def load_compatible_node_data(
         raise DataError("no device has data that can be used")
     config = config.model_copy(update={"edges": _keep_only_devices(config.edges, compatible)})
     node_data = {name: node_data[name] for name in (CLOUD, *config.tree.devices)}
+    node_data = _drop_copied_test_samples(node_data)
     return config, node_data, _merge_node_facts(config, node_data)
 
 
@@ -523,7 +548,16 @@ def load_cloud_and_device_data(config: Config, devices: Iterable[str]) -> dict[s
     if not config.data.is_own:
         return dict.fromkeys(names, load_node_data(config))
     with hold_warnings():
-        return {name: load_node_data(config, name) for name in names}
+        return _drop_copied_test_samples({name: load_node_data(config, name) for name in names})
+
+
+def _drop_copied_test_samples(node_data: dict[str, NodeData]) -> dict[str, NodeData]:
+    """Return the nodes' data, without the cloud's test samples if a device trains on them."""
+    cloud = node_data[CLOUD]
+    digests = [data.digest for name, data in node_data.items() if name != CLOUD]
+    if cloud.digest not in digests:
+        return node_data
+    return node_data | {CLOUD: cloud.keep_separate_test_set()}
 
 
 def count_training_samples(config: Config, names: Iterable[str], state: Path | None = None) -> int:
@@ -596,7 +630,7 @@ def _has_data_folder(config: Config, node: Node) -> bool:
     return config.data.root is not None and node.root.is_dir()
 
 
-def _convert_tables(data: Data, has_text_encoder: bool) -> Data:
+def convert_tables(data: Data, has_text_encoder: bool) -> Data:
     """Return `convert_dataframes` of the data; for tensors, without importing that code."""
     splits = [split for split in (data.train, data.test) if split is not None]
     if all(isinstance(split, tuple) and all(map(torch.is_tensor, split)) for split in splits):
@@ -620,7 +654,7 @@ def _choose_encoder_threads(config: Config, name: str) -> int | None:
 
 def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> NodeData:
     """Convert the data to samples, compute the facts, and hold out samples for evaluation."""
-    source = _convert_tables(data, has_text_encoder=config.data.encoder is not None)
+    source = convert_tables(data, has_text_encoder=config.data.encoder is not None)
     with use_threads(_choose_encoder_threads(config, node.name)):
         data = convert_to_samples(config, source)
     train = data.train
@@ -667,6 +701,8 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
         sides = split.sides
         groups = split.groups
         data = replace(data, remarks=(*data.remarks, *split.warnings))
+    elif config.data.is_own or node.role == "cloud":
+        sides = identify_unsplit_samples(config, source, train)
     counts = count_samples_per_class(data, train, facts.labels) if config.loss.balance else ()
     facts = replace(facts, examples=len(train), counts=counts)
     loaded = NodeData(task, train, test, facts, data, digest, sides=sides, held_out_groups=groups)
@@ -687,7 +723,7 @@ def convert_to_samples(config: Config, data: Data, model_facts: Facts | None = N
             training.
     """
     encodes = config.data.encoder is not None
-    data = _convert_tables(data, has_text_encoder=encodes)
+    data = convert_tables(data, has_text_encoder=encodes)
     if encodes and data.columns and not isinstance(data.train, TextSamples):
         raise DataError(
             f"data.encoder needs a column of texts, and there are only {', '.join(data.columns)}",

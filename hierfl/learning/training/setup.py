@@ -312,6 +312,8 @@ def prepare_initial_model(
             initial = InitialModel(
                 model, task, facts, error.message, doubts=(doubt,), is_start_unfit=True
             )
+    if can_change_facts or not config.data.is_own:
+        initial = replace(initial, data_facts=facts)
     move_model_and_task(initial.model, task, device, data.data)
     useful_threads = count_useful_threads(config, initial.model.module, initial.facts)
     initial.model.threads = choose_threads(config, CLOUD, useful_threads)
@@ -323,6 +325,7 @@ def prepare_evaluation_samples(config: Config, data: NodeData, facts: Facts) -> 
 
     The samples are converted and standardized by `prepare_samples`, like the training samples.
     """
+    data = data.drop_learnt_samples()
     if data.test is None:
         return None
     return prepare_samples(config, data, data.test, facts).drop_short_batch()
@@ -351,6 +354,7 @@ def make_trainer(
         UserCodeError: if the user's code fails.
     """
     data = replace(data, task=copy(data.task))  # the user's task may keep a device's state in self
+    data = data.drop_learnt_samples()
     samples = data.require_train_samples()
     if not config.data.is_own:
         shares = shares or partition_node_data(config, data)

@@ -23,6 +23,7 @@ from hierfl.learning.data.samples import (
     SampleSet,
     WindowSamples,
     as_samples,
+    list_tensors,
 )
 from hierfl.learning.data.statistics import read_class_labels, split_inputs_and_targets
 from hierfl.learning.data.types import Data, Node
@@ -46,7 +47,6 @@ from hierfl.learning.splitting.layout import (
 from hierfl.learning.splitting.simple_splits import (
     split_as_shuffled,
     split_as_stable,
-    warn_if_shuffled_anew,
 )
 from hierfl.protocol.group_kinds import GroupKind
 from hierfl.units import join_names
@@ -56,10 +56,23 @@ MAX_NAMED_CLASSES = 5
 
 @dataclass(frozen=True)
 class SplitSampleIdentities:
-    """The identities of a node's training samples and of its held-out ones, uint64 [n] each."""
+    """The identities of a node's training samples and of its held-out ones.
+
+    Attributes:
+        trained: the identities of the training samples, uint64 [n].
+        held_out: the identities of the held-out samples, uint64 [h].
+        is_learnt: which held-out samples an earlier run has learnt, bool [h]. No model is evaluated
+            on these. `check_held_out_samples` sets the values, since it knows the node's records.
+    """
 
     trained: Hashes
     held_out: Hashes
+    is_learnt: Mask
+
+    @classmethod
+    def from_sides(cls, trained: Hashes, held_out: Hashes) -> SplitSampleIdentities:
+        """Return the identities of a split of which no held-out sample is known to be learnt."""
+        return cls(trained, held_out, np.zeros(len(held_out), bool))
 
 
 @dataclass(frozen=True)
@@ -70,7 +83,7 @@ class ValidationSplit:
         train: the samples for training.
         held_out: the samples for evaluation; None if a device has too few.
         warnings: what limits the meaning of the metrics, for the user.
-        sides: the samples' identities; None if the samples are split by a permutation.
+        sides: the samples' identities; None for a built-in data set.
         kind: the kind of groups that are held out.
         groups: the group of each held-out sample, numbered from 0, int64 [n]; None if the samples
             are split by a permutation.
@@ -100,17 +113,14 @@ def split_node_samples(
         DataError: if one of the two parts of a shared data set would be empty.
     """
     # A built-in data set never changes, so the shuffled split is stable, and has the exact share.
-    is_builtin = config.data.dataset.name in BUILTIN_DATASET_FACTS
-    if is_builtin and not is_user_reference(config.task):
+    if has_builtin_samples(config):
         return ValidationSplit(*split_as_shuffled(config, node, samples))
     if config.data.split == "shuffled":
-        warn_if_shuffled_anew(config)
-        kind: GroupKind = "latest" if isinstance(samples, WindowSamples) else "samples"
-        return ValidationSplit(*split_as_shuffled(config, node, samples), kind=kind)
+        return _split_by_permutation(config, node, source, samples)
 
     classes = _read_classes(samples, facts)
     identities, arranged = arrange_samples(config, source, samples, classes)
-    all_trained = SplitSampleIdentities(identities, identities[:0])
+    all_trained = SplitSampleIdentities.from_sides(identities, identities[:0])
     if not 0 < round(len(samples) * config.data.validation) < len(samples):
         return ValidationSplit(*keep_all_for_training(config, node, samples), sides=all_trained)
     if config.data.split == "stable":
@@ -130,10 +140,44 @@ def split_node_samples(
         samples.take_subset(torch.from_numpy(np.flatnonzero(is_trained))),
         samples.take_subset(torch.from_numpy(np.flatnonzero(is_held_out))),
         warnings,
-        SplitSampleIdentities(identities[is_trained], identities[is_held_out]),
+        SplitSampleIdentities.from_sides(identities[is_trained], identities[is_held_out]),
         groups.kind,
         np.unique(groups.numbers[given_order][is_held_out], return_inverse=True)[1],
     )
+
+
+def has_builtin_samples(config: Config) -> bool:
+    """Return whether a run's samples are those of a built-in data set, as hierfl loads them."""
+    return config.data.dataset.name in BUILTIN_DATASET_FACTS and not is_user_reference(config.task)
+
+
+def identify_unsplit_samples(
+    config: Config, source: Data, samples: SampleSet
+) -> SplitSampleIdentities | None:
+    """Return the sides of a run that holds nothing out; None unless the samples are in memory."""
+    if has_builtin_samples(config) or as_samples(source.train).runs_user_code:
+        return None
+    identities = arrange_samples(config, source, samples, None)[0]
+    return SplitSampleIdentities.from_sides(identities, identities[:0])
+
+
+def _split_by_permutation(
+    config: Config, node: Node, source: Data, samples: SampleSet
+) -> ValidationSplit:
+    """Split samples as `data.split: shuffled` does."""
+    train, held_out = split_as_shuffled(config, node, samples)
+    identities = arrange_samples(config, source, samples, None)[0]
+    is_held_out = np.zeros(len(samples), bool)
+    kind: GroupKind = "samples"
+    if isinstance(samples, WindowSamples):
+        kind = "latest"
+        is_held_out[samples.order_latest_first()[: len(samples) - len(train)]] = True
+    elif held_out is not None:  # the permutation depends on the number of samples alone
+        numbers = split_as_shuffled(config, node, as_samples((torch.arange(len(samples)),)))[1]
+        assert numbers is not None
+        is_held_out[list_tensors(numbers.get_batch(slice(None)))[0].numpy()] = True
+    sides = SplitSampleIdentities.from_sides(identities[~is_held_out], identities[is_held_out])
+    return ValidationSplit(train, held_out, sides=sides, kind=kind)
 
 
 def _split_by_groups(

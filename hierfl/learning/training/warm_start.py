@@ -28,7 +28,7 @@ from hierfl.learning.training.model_matching import (
     resize_input_shape,
 )
 from hierfl.learning.training.tasks import Task
-from hierfl.learning.training.trained_samples import describe_other_split
+from hierfl.learning.training.trained_samples import check_start_split
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.runs.stored_model import StoredModel, read_stored_model
 
@@ -99,6 +99,8 @@ class InitialModel:
         is_scaling_matched: false if the weights were trained with another scaling than in `facts`.
         doubts: the warnings about the result that were logged while the model was built.
         is_start_unfit: whether the model is new, because `start_from` has not fitted.
+        data_facts: the facts about the data as they are, without the stored model's classes and
+            scaling; None if the run is resumed with stored facts.
     """
 
     model: FlatModel
@@ -109,6 +111,7 @@ class InitialModel:
     is_scaling_matched: bool = True
     doubts: tuple[str, ...] = ()
     is_start_unfit: bool = False
+    data_facts: Facts | None = None
 
 
 @dataclass(frozen=True)
@@ -141,6 +144,13 @@ class WarmStart:
             ConfigError: if the stored model does not fit.
             DataError: if the file cannot be read.
         """
+        doubts = check_start_split(self.config, file, facts)
+        for line in doubts:
+            log.warning("%s", line)
+        initial = self._continue_model(file, facts, can_change_facts)
+        return replace(initial, doubts=(*doubts, *initial.doubts))
+
+    def _continue_model(self, file: Path, facts: Facts, can_change_facts: bool) -> InitialModel:
         stored = self._read_description(file, facts)
         if stored is not None and can_change_facts and self.config.repeat is not None:
             facts = keep_absent_classes(stored.facts, facts)
@@ -283,11 +293,6 @@ class WarmStart:
                     f"{file} does not say which columns, classes and scaling it has learnt with, "
                     "so its tensors are taken by position; a run folder or a model folder says it"
                 )
-        elif change := describe_other_split(stored, self.config):
-            yield (
-                f"{change} when {file} was trained: if it has learnt from the same data, it knows "
-                "samples that are now held out, and scores too well on them"
-            )
         if initial.difference:
             yield (
                 f"the training does not begin with the predictions of {file}: {initial.difference}"

@@ -25,7 +25,7 @@ UNCHANGED_PARAMETERS = "these parameters have not changed"
 UNCOVERED_CLASS = "its metrics do not cover the class"
 UNUSED_LOADER_SETTING = "not used of the training DataLoader"
 UNUSUAL_PRIVATE_DATA = "something is unusual about its data"
-WORSE_THAN_LAST_MODEL = "the model is worse than the last one"
+WORSE_THAN_LAST_MODEL = "(the model is worse than the last one|the last model stays, since)"
 
 
 @contextmanager

@@ -1,14 +1,19 @@
-"""No model is scored without a warning on samples that it, or an ancestor, was trained on."""
+"""No model is scored on samples that it, or an ancestor, was trained on."""
+
+import shutil
 
 import numpy as np
 import pytest
 
 import hierfl
 from hierfl.config import make_config
+from hierfl.errors import ConfigError
+from hierfl.learning.splitting.arrangement import _separate_frequent_copies
 from hierfl.learning.training.node_data import load_node_data
-from hierfl.learning.training.trained_samples import check_held_out_samples
+from hierfl.learning.training.trained_samples import check_held_out_samples, find_learnt_rows
 from tests.support.suite.expected_warnings import (
     NO_BETTER_THAN_BASELINE,
+    NOTHING_HELD_OUT,
     SAME_DATA,
     allow_warnings,
     expect_warnings,
@@ -41,19 +46,18 @@ def make_topology(root, data=None, **keys):
 
 
 def start_device(root, **keys):
-    """Check and record as a device does; return trained rows, held-out rows and the warning."""
+    """Check and record as a device does; return trained rows, held-out rows and scored rows."""
     config = make_config(make_topology(root, **keys), "topology")
     data = load_node_data(config, "a")
     (record,) = check_held_out_samples(config, {"a": data}, root / "state")
     record.save()
-    trained, held_out = (
+    return [
         set() if part is None else set(part.get_batch(slice(None))[1].flatten().tolist())
-        for part in (data.train, data.test)
-    )
-    return trained, held_out, record.warning
+        for part in (data.train, data.test, data.drop_learnt_samples().test)
+    ]
 
 
-@pytest.mark.some(2)
+@pytest.mark.some(5)
 @pytest.mark.parametrize(
     ("keys", "divisions", "has_leak"),
     [
@@ -61,18 +65,24 @@ def start_device(root, **keys):
         ({}, [[range(rows)] for rows in (100, 150, 200)], False),
         ({"data": {"window": 3}}, [[range(200)], [range(100), range(100, 200)]], True),
         ({"data": {"window": 3}}, [[range(100)], [range(200)]], False),
+        ({"data": {"split": "shuffled"}}, [[range(100)], [range(200)]], True),
     ],
-    ids=["few samples", "many samples", "windows divided anew", "a forecast that grows"],
+    ids=[
+        "few samples",
+        "many samples",
+        "windows divided anew",
+        "a forecast that grows",
+        "shuffled",
+    ],
 )
-def test_the_warning_counts_the_samples_of_all_earlier_runs(tmp_path, keys, divisions, has_leak):
+def test_the_metrics_leave_out_the_samples_of_all_earlier_runs(tmp_path, keys, divisions, has_leak):
     learnt = set()
     counts = []
     for parts in divisions:
         write_rows(tmp_path, *parts)
-        trained, held_out, warning = start_device(tmp_path, **keys)
+        trained, held_out, scored = start_device(tmp_path, **keys)
         counts.append(len(held_out & learnt))
-        expected = f"a: {counts[-1]} of its {len(held_out)} held-out" if counts[-1] else ""
-        assert warning.partition(" samples")[0] == expected
+        assert scored == held_out - learnt
         learnt |= trained
     assert any(counts) == has_leak
 
@@ -80,8 +90,16 @@ def test_the_warning_counts_the_samples_of_all_earlier_runs(tmp_path, keys, divi
 def test_a_new_run_with_another_seed_forgets_the_record(tmp_path):
     write_rows(tmp_path, range(200))
     start_device(tmp_path)
-    assert not start_device(tmp_path, seed=5)[2]
-    assert start_device(tmp_path, seed=6, repeat={"every": "1h"})[2]
+    _, held_out, scored = start_device(tmp_path, seed=5)
+    assert scored == held_out
+    _, held_out, scored = start_device(tmp_path, seed=6, repeat={"every": "1h"})
+    assert scored < held_out
+
+
+def test_coarse_readings_that_recur_are_not_taken_for_learnt_rows():
+    readings = np.random.default_rng(0).integers(1, 9, 900).astype(np.uint64) << np.uint64(20)
+    earlier, later = map(_separate_frequent_copies, (readings[:600], readings[600:]))
+    assert not find_learnt_rows(later[-30:], earlier).any()
 
 
 def test_a_damaged_record_is_named_and_replaced(tmp_path, caplog):
@@ -94,33 +112,38 @@ def test_a_damaged_record_is_named_and_replaced(tmp_path, caplog):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("kind", "node"), [("own", "a"), ("iid", "cloud")])
-@allow_warnings("seed was 1 when", "held-out samples were", SAME_DATA, NO_BETTER_THAN_BASELINE)
-def test_a_run_knows_the_samples_of_its_grandparent(tmp_path, caplog, kind, node):
+@pytest.mark.parametrize("kind", ["own", "iid"])
+@allow_warnings(SAME_DATA, NO_BETTER_THAN_BASELINE)
+def test_a_run_knows_the_samples_of_its_grandparent(tmp_path, kind):
     write_rows(tmp_path, range(200))
     start = None
+    unseen = set(range(200))
     for number, seed in enumerate((1, 2, 2)):
-        caplog.clear()
         topology = make_topology(tmp_path, {"partition": {"kind": kind}}, seed=seed)
+        held_out = load_node_data(make_config(topology, "topology"), "a").test
+        unseen &= set(held_out.get_batch(slice(None))[1].flatten().tolist())
         run = hierfl.run(topology | {"start_from": start}, out=tmp_path / f"run-{number}")
         start = str(run.folder)
-        assert ("seed was 1 when" in caplog.text) == (number == 1)
-        assert caplog.text.count("was trained: if") == (number == 1)
-        assert any(
-            line.startswith(f"{node}: ") and "earlier run" in line for line in caplog.messages
-        ) == (number > 0)
+        # With `own`, the cloud reads the device's folder, and must leave the evaluation to it.
+        assert run.summary["evaluated_on"]["samples"] == len(unseen)
 
 
-@allow_warnings(NO_BETTER_THAN_BASELINE)
-@expect_warnings(SAME_DATA, "data.validation was 0 when")
-def test_a_start_that_held_out_nothing_causes_a_warning(tmp_path, caplog):
+@allow_warnings(NO_BETTER_THAN_BASELINE, "no device sent one", NOTHING_HELD_OUT)
+@expect_warnings(SAME_DATA, "so it has no metrics")
+def test_a_start_that_held_out_nothing_gets_no_score_and_its_copy_is_refused(tmp_path):
     write_rows(tmp_path, range(200))
     first = hierfl.run(make_topology(tmp_path, {"validation": 0}), out=tmp_path / "first")
-    hierfl.run(make_topology(tmp_path, start_from=str(first.folder)), out=tmp_path / "second")
-    assert "data.validation was 0 when" in caplog.text
+    second = hierfl.run(make_topology(tmp_path, start_from=str(first.folder)), out=tmp_path / "2")
+    assert "mse" not in first.summary and "mse" not in second.summary
+    assert "train loss is" not in (first.folder / "report.html").read_text()
+    (tmp_path / "copy").mkdir()
+    for file in first.folder.glob("model.*"):
+        shutil.copy(file, tmp_path / "copy")
+    with pytest.raises(ConfigError, match=r"data.validation was 0 when .* on the same data"):
+        hierfl.run(make_topology(tmp_path, start_from=str(tmp_path / "copy")), out=tmp_path / "3")
 
 
-def test_with_privacy_no_hashes_of_samples_are_stored(tmp_path):
+def test_with_secure_sums_a_device_has_its_record_too(tmp_path):
     write_rows(tmp_path, range(200))
     keys = {
         "privacy": {"kind": "secure-sum"},
@@ -128,4 +151,4 @@ def test_with_privacy_no_hashes_of_samples_are_stored(tmp_path):
         "edges": [{"name": "e", "devices": ["a", "b", "c"]}],
     }
     config = make_config(make_topology(tmp_path, **keys), "topology")
-    assert not check_held_out_samples(config, {"a": load_node_data(config, "a")}, tmp_path)
+    assert check_held_out_samples(config, {"a": load_node_data(config, "a")}, tmp_path)

@@ -1,0 +1,128 @@
+"""Records what the model of a repeated run knows, and finds what a later run's data lack of it.
+
+Logs are rotated and devices leave. A new model can then beat the model in use on the present
+held-out samples, and yet have forgotten all that these samples do not show.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from pydantic import BaseModel, FiniteFloat, NonNegativeFloat
+
+from hierfl.datastats.facts import Facts, FeatureMoments
+from hierfl.datastats.name_matching import (
+    ABSENT_COLUMN,
+    INDICATOR_SUFFIX,
+    match_column_names,
+    normalize_class_name,
+)
+from hierfl.file_names import RunFiles
+from hierfl.runs.baseline_file import Text
+from hierfl.units import join_names
+
+KNOWN_REACH = 1.5
+COVERED_REACH = 2.5
+"""How many deviations around their mean a model knows of its data, and present data cover."""
+
+MAX_ABSENT_SHARE = 0.1
+"""The share of a model's devices that a comparison may lack; some of a fleet are always off."""
+
+_ROUNDING_TOLERANCE = 1e-6
+
+
+class ColumnSpread(BaseModel):
+    """The number, the mean and the standard deviation of a column's values."""
+
+    count: int
+    mean: FiniteFloat
+    deviation: NonNegativeFloat
+
+    def may_include(self, earlier: ColumnSpread) -> bool:
+        """Return whether these values can be the earlier values and further ones."""
+        squares = self.count * self.deviation**2
+        needed = earlier.count * (earlier.deviation**2 + (earlier.mean - self.mean) ** 2)
+        return self.count >= earlier.count and squares >= (1 - _ROUNDING_TOLERANCE) * needed
+
+    def covers(self, earlier: ColumnSpread) -> bool:
+        """Return whether these values reach as far as the usual ones of the earlier values."""
+        distance = abs(earlier.mean - self.mean) + KNOWN_REACH * earlier.deviation
+        reach = COVERED_REACH * self.deviation + _ROUNDING_TOLERANCE * abs(self.mean)
+        return self.may_include(earlier) or distance <= reach
+
+
+class ModelScope(BaseModel):
+    """The content of scope.json: on what a run's model was trained and tested.
+
+    Attributes:
+        classes: the classes in the data.
+        columns: for a task without classes, the numeric inputs and targets by name.
+        tested_classes: the classes of which the model has recognized a held-out sample.
+        devices: the devices that have taken part with their own data.
+        evaluators: how many devices have evaluated the model; 0 if the cloud has.
+    """
+
+    classes: list[Text] = []
+    columns: dict[Text, ColumnSpread] = {}
+    tested_classes: list[Text] = []
+    devices: list[str] = []
+    evaluators: int = 0
+
+    @classmethod
+    def from_facts(cls, facts: Facts, target_names: Sequence[str] = ()) -> ModelScope:
+        """Return the classes and columns of a summary that has not adopted a model's scaling."""
+        if facts.labels:
+            return cls(classes=[str(label) for label in facts.labels])
+        inputs = _measure_columns(facts.inputs, facts.columns, "input")
+        numbers = {name: inputs[name] for name in inputs if not name.endswith(INDICATOR_SUFFIX)}
+        return cls(columns=numbers | _measure_columns(facts.targets, target_names, "target"))
+
+    def list_lost_columns(self, known: ModelScope) -> list[str]:
+        """Return the columns whose values do not cover those that a model knows."""
+        return [
+            name for name, spread in self._match(known) if not self.columns[name].covers(spread)
+        ]
+
+    def inherit_columns(self, known: ModelScope) -> None:
+        """Take over a former model's ranges that these data may lack in part.
+
+        Otherwise a log that loses a little each night would lose a whole range unnoticed.
+        """
+        for name, spread in self._match(known):
+            if not self.columns[name].may_include(spread):
+                self.columns[name] = spread
+
+    def _match(self, known: ModelScope) -> list[tuple[str, ColumnSpread]]:
+        spreads = [*known.columns.values()]
+        places = match_column_names(tuple(self.columns), tuple(known.columns))
+        pairs = zip(self.columns, places, strict=True)
+        return [(name, spreads[place]) for name, place in pairs if place != ABSENT_COLUMN]
+
+
+def _measure_columns(
+    moments: FeatureMoments | None, names: Sequence[str], noun: str
+) -> dict[str, ColumnSpread]:
+    if moments is None:
+        return {}
+    if len(names) != len(moments.mean):
+        names = [f"{noun} {place}" for place in range(len(moments.mean))]
+    values = zip(names, moments.count_known(), moments.mean, moments.deviation(), strict=True)
+    return {
+        name: ColumnSpread(count=int(count), mean=mean, deviation=float(deviation))
+        for name, count, mean, deviation in values
+    }
+
+
+def name_missing_classes(known: Sequence[str], present: Sequence[str]) -> str:
+    """Return the known classes that are not present, as a phrase; "" if there are none."""
+    spellings = {normalize_class_name(name) for name in present}
+    return join_names([name for name in known if normalize_class_name(name) not in spellings], 5)
+
+
+def read_model_scope(run: Path) -> ModelScope | None:
+    """Return the scope in a run folder; None if it is missing or damaged."""
+    with suppress(OSError, ValueError):
+        return ModelScope.model_validate_json((run / RunFiles.SCOPE).read_bytes())
+    return None
