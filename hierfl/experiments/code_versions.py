@@ -32,7 +32,7 @@ def exclude_other_code(trials: Sequence[ExperimentTrial]) -> list[ExperimentTria
         if changed and trial.folder != last:
             reasons[trial.folder] = (
                 f"the code differs from that of {last.name} ({format_file_names(changed)}); "
-                "remove a run's folder to repeat it"
+                "move a run's folder elsewhere to repeat it"
             )
     return [
         replace(trial, exclusion=reasons.get(trial.folder, trial.exclusion)) for trial in trials
@@ -53,7 +53,7 @@ def _describe_releases(trials: Sequence[ExperimentTrial]) -> list[str]:
         return []
     return [
         "The runs are from several releases of hierfl, whose bytes and results can differ; "
-        "remove a run's folder to repeat it.",
+        "move a run's folder elsewhere to repeat it.",
         *(f"hierfl {release}: {', '.join(names)}." for release, names in runs.items()),
     ]
 

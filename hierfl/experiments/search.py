@@ -205,7 +205,7 @@ def run_tuning(
         notes = [*describe_limited_weights(trials), *describe_code_versions(trials)]
         notes += describe_partial_metrics(trials)
         notes += [
-            f"Incomplete {trial.folder.name}: {losses}. To repeat it, remove {trial.folder}."
+            f"Incomplete {trial.folder.name}: {losses}. To repeat it, move {trial.folder} away."
             for trial in trials
             if (losses := trial.describe_losses())
         ]

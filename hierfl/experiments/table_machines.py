@@ -84,7 +84,7 @@ class MachineColumns:
             header["incomplete_runs"] = "incomplete"
             notes.append(
                 "Incomplete: runs that lacked a node for some time. They are in the means; to "
-                "repeat one, remove its folder."
+                "repeat one, move its folder elsewhere."
             )
             notes += [f"Incomplete {name}: {text}." for name, text in losses.items()]
         return cls(header, notes)

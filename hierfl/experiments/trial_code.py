@@ -126,7 +126,7 @@ def warn_of_changed_code(finished: Mapping[Path, Config]) -> None:
     for files, names in runs.items():
         print(
             f"warning: {files} changed after some runs had finished, which are not repeated: "
-            f"{format_file_names(names)}; to repeat them, remove them or use another --out",
+            f"{format_file_names(names)}; to repeat them, move them away or use another --out",
             file=sys.stderr,
         )
 

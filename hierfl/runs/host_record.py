@@ -63,7 +63,9 @@ def read_host_record(folder: Path) -> HostRecord | None:
             return record
     except (OSError, ValueError, TypeError):
         pass
-    raise ConfigError("--out", f"{file} is damaged", "To repeat this run, remove its folder.")
+    raise ConfigError(
+        "--out", f"{file} is damaged", "To repeat this run, move its folder elsewhere."
+    )
 
 
 def find_pending_attempt(folder: Path) -> str:

@@ -175,7 +175,7 @@ def advise_going_on(folder_name: str, is_deployed: bool) -> str:
     if is_in_container():
         return (
             f"{copy} to the topology's folder, set start_from: {folder_name}, and repeat `hierfl "
-            "compose`. To give it up, delete it on all nodes."
+            "compose`. To give it up, move it out of that folder on all nodes."
         )
     return (
         f"{copy} to the cloud, and start the cloud again with --set start_from={folder_name}. "

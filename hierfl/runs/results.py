@@ -419,7 +419,7 @@ def read_summary(file: Path) -> Mapping[str, Any] | None:
     if (data := _read_optional_file(file)) is None:
         return None
     if (summary := strict_json.parse_summary(data)) is None:
-        raise ConfigError("", f"{file} is damaged", "Remove this file to read the rest of the run.")
+        raise ConfigError("", f"{file} is damaged", "Rename this file to read the rest of the run.")
     return add_warning_list(summary, lambda: derive_summary_warnings(file.parent, summary))
 
 
