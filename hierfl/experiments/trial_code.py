@@ -102,7 +102,7 @@ def _iter_loose_settings(rules: FileRules, folder: FolderEntry) -> Iterator[Path
         with suppress(OSError):
             if entry.is_file and entry.path.suffix in SETTINGS_SUFFIXES:
                 route = rules.route(entry)
-                if not route.stays or route.reason is FileReason.NOT_NAMED:
+                if not route.stays or route.reason in (FileReason.NOT_NAMED, FileReason.IGNORED):
                     yield entry.path
             elif (
                 entry.is_folder and not folder.parent and not rules.route(entry, as_data=True).stays

@@ -33,6 +33,7 @@ from hierfl.runs.device_scaling import NO_THRESHOLD_WARNING, POOLED_SCALING_KEY
 from hierfl.runs.earlier_results import find_unused_path, has_results, link_or_copy
 from hierfl.runs.kept_models import keep_model, retire_settled_models, trace_model_folder
 from hierfl.runs.stored_model import HELD_OUT_SHARE_KEY, STORED_CONFIG_KEYS, parse_model_json
+from hierfl.shipping.code_bundle import read_project_file
 from hierfl.shipping.project_files import list_project_files
 
 log = logging.getLogger(__name__)
@@ -152,7 +153,10 @@ def replace_model_folder(folder: Path, config: Config) -> Iterator[Path]:
     """
     new = folder.with_name(f"{folder.name}.new")
     code = list_project_files(drop_cloud_secrets(config))  # only the cloud has its strategy's code
-    contents = code.read_files()
+    contents = {**code.read_files()}
+    # A node's own model must load, and this node has these modules already. An export lacks them.
+    if _is_node_model(folder) or folder.parent.name.endswith(".model.new"):
+        contents |= {path: read_project_file(code.root / path) for path in code.ignored_imports}
     try:
         shutil.rmtree(new, ignore_errors=True)
         new.mkdir(parents=True)
