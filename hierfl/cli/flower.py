@@ -102,7 +102,7 @@ def run(
             metavar="relay|average|strategy",
             help="relay: the ServerApp sees each node, as in Flower. average: as relay, but edges"
             " always average the models. strategy: the ServerApp sees the edges."
-            " Default: strategy if the app can run so, else relay.",
+            " Default: relay, unless the edges have a strategy or several rounds.",
         ),
     ] = None,
     compress: Annotated[
@@ -150,7 +150,7 @@ def run(
 
     Begin with edges and --compress.
 
-    Example: hierfl flower run my-app --nodes 4 --edges 2 --edge-mode relay --compress
+    Example: hierfl flower run my-app --nodes 4 --edges 2 --compress
 
     Example: hierfl flower run my-app --nodes 100 --processes 0 --run-config num-server-rounds=50
 
@@ -246,13 +246,17 @@ def edge(
     server: Annotated[str, _make_address_option("The address of the server, or of another edge.")],
     each_client: Annotated[
         bool,
-        typer.Option("--each-client", help="Join Flower's server once for each client below."),
+        typer.Option(
+            "--each-client",
+            help="Say that this edge stands beside Flower's server, which it joins once for each"
+            " client. It then finds a restarted server sooner.",
+        ),
     ] = False,
     compress: Annotated[
         bool,
         typer.Option(
             "--compress",
-            help="With --each-client, compress the links below, with a bound on each error.",
+            help="Beside the server, compress the links below, with a bound on each error.",
         ),
     ] = False,
     one_bit: OneBitOption = False,
@@ -269,7 +273,7 @@ def edge(
         typer.Option(
             dir_okay=False,
             metavar="FILE",
-            help="With --each-client, write each node's time, bytes and energy in each round.",
+            help="Beside the server, write each node's time, bytes and energy in each round.",
         ),
     ] = None,
     root_certificates: Annotated[
@@ -318,13 +322,13 @@ def edge(
 ) -> None:
     """Run an edge between a Flower server and its clients, all unchanged.
 
-    Start an edge with --each-client beside the server, and connect each site's edge to it.
+    Start an edge beside the server, and connect each site's edge to it.
 
-    Without that option, Flower's server sees an edge as one client with its clients' mean.
+    The server sees each client, unless an edge has --edge-rounds or --edge-strategy.
 
     The port has no authentication: anyone who reaches it can read the model and send updates.
 
-    Example: hierfl flower edge --listen [::]:9000 --server 127.0.0.1:8080 --each-client --compress
+    Example: hierfl flower edge --listen [::]:9000 --server 127.0.0.1:8080 --compress
 
     Example: hierfl flower edge --listen 0.0.0.0:8080 --server 192.0.2.1:9000
 
@@ -332,16 +336,15 @@ def edge(
     --edge-rounds 3 --edge-strategy flwr.server.strategy:FedMedian
     """
     compression = _name_compression_option(compress, one_bit)
-    if (compression or nodes_csv) and not each_client:
-        hint = "Give both to the edge beside the server; the edges below it follow."
-        raise ConfigError(compression or "--nodes-csv", "it needs --each-client", hint)
+    is_beside_server = bool(each_client or compression or nodes_csv)
     if exact_arrays and not compression:
         raise ConfigError(
             "--exact-array", "it needs --compress or --one-bit", "Without them, all are exact."
         )
-    if each_client and (edge_rounds or edge_strategy):
+    if is_beside_server and (edge_rounds or edge_strategy):
+        option = "--each-client" if each_client else compression or "--nodes-csv"
         problem = "--edge-rounds and --edge-strategy make an edge one client"
-        raise ConfigError("--each-client", problem, "Give them to an edge below this one.")
+        raise ConfigError(option, problem, "Give them to an edge below this one.")
     if (certificate is None) != (key is None):
         raise ConfigError(
             "--ssl-certfile", "it belongs with --ssl-keyfile", "Give both, or neither."
@@ -362,7 +365,7 @@ def edge(
     settings = EdgeSettings(edge_rounds, strategy, min_clients, round_timeout)
     power = PowerSettings(meter, watts)
     each_client_settings = (
-        EachClientSettings(one_bit, exact_arrays, nodes_csv, compress) if each_client else None
+        EachClientSettings(one_bit, exact_arrays, nodes_csv, compress) if is_beside_server else None
     )
     run_script_edge(
         listen,

@@ -51,7 +51,7 @@ WAYS = {
 }
 CLUSTER = f"--min-clients {CLIENTS}"
 CLUSTER_WAYS = {
-    "edge": Way(edges=(CLUSTER,)),
+    "edge": Way(edges=(f"{CLUSTER} --edge-rounds 1",)),
     "edge with rounds, one bit": Way(OURS, (f"{CLUSTER} --edge-rounds 1",), OURS, one_bit=True),
 }
 

@@ -38,7 +38,7 @@ def serve(library, port, clients):
     assert history.metrics_distributed_fit == dict(count=[(1, clients)])
 
 HOST = "127.0.0.1:%d"
-EDGES = [(3, 1), (4, 2), (5, 2, "--each-client")]
+EDGES = [(3, 1), (4, 2, "--edge-rounds=1"), (5, 2, "--each-client")]
 CLIENTS = [(fl, 1), (flwr, 1), (flwr, 2), (fl, 3), (flwr, 4), (fl, 5)]
 all_train = threading.Barrier(len(CLIENTS) + 1)
 link_is_down = threading.Event()

@@ -217,7 +217,9 @@ def test_an_edge_is_one_client_of_an_unchanged_server(federation, release):
     federation.make_certificate()
     server = federation.reserve_address()
     federation.start_server(release, server, "2 tls")
-    edge = federation.start_edge(server, "--ssl-ca-certfile own.crt --min-clients 2")
+    edge = federation.start_edge(
+        server, "--ssl-ca-certfile own.crt --min-clients 2 --edge-rounds 1"
+    )
     federation.start_client("1.0.0", edge, "1")
     federation.start_client("1.9.0", edge, "2")
     federation.start_client("1.9.0", server, "3 tls")
@@ -233,7 +235,7 @@ def test_a_server_that_sees_each_client_gets_the_same_bits_as_without_edges(fede
     for has_edges in (False, True):
         server = federation.reserve_address()
         federation.start_server(release, server, "3 digest")
-        top = federation.start_edge(server, "--each-client") if has_edges else server
+        top = federation.start_edge(server) if has_edges else server
         site = federation.start_edge(top) if has_edges else server
         federation.start_client("1.0.0", site, "1")
         federation.start_client("1.9.0", site, "2")

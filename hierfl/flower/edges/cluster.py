@@ -146,9 +146,7 @@ class ClusterClientApp(ClientApp):
                 self._advise_each_client(_BYTES_PROBLEM)
 
     def _advise_each_client(self, problem: str) -> None:
-        remedy = "To show the server each client, start the edge with --each-client"
-        if self._settings.runs_strategy:
-            remedy += " and without its own rounds or strategy"
+        remedy = "To show the server each client, leave out --edge-rounds and --edge-strategy"
         warn_once(log.warning, f"warning: {problem}. {remedy}.", self._warned)
 
     @contextmanager

@@ -184,7 +184,8 @@ def run_script_edge(
         settings: the rounds, the strategy and the limits; None: the defaults.
         stays: whether the edge waits for another run after each, and without a limit.
         power: see `ScriptEdge`.
-        each_client: None: an unchanged server sees the edge as one client.
+        each_client: the options of an edge that is known to stand beside the server; None: it has
+            none. An unchanged server sees each client in any case, unless the edge runs a strategy.
     """
     settings = settings or EdgeSettings()
     own_tls = make_server_tls(listen, pair)
@@ -212,11 +213,10 @@ def run_script_edge(
                         grid.link, server, root_certificates, patience, is_top=bool(each_client)
                     )
                     found.options["stream_bytes"] = edge_log.traffic.server_link
-                    is_one_client = found.is_unchanged and each_client is None
-                    edge_log.shows_rounds = not (is_one_client or settings.runs_strategy)
+                    edge_log.shows_rounds = not settings.runs_strategy
                     connector = ParentConnector(server, "this edge", **found.options)
-                    if found.is_unchanged and each_client is not None:
-                        numbered = each_client.number_file(run + 1)
+                    if found.is_unchanged and not settings.runs_strategy:
+                        numbered = (each_client or EachClientSettings()).number_file(run + 1)
                         _serve_each_client(connector, grid, loop, settings, numbered, power)
                     elif found.is_unchanged:
                         grid.link.admit_children()

@@ -62,21 +62,24 @@ def make_server_tls(
 ) -> grpc.ServerCredentials | None:
     """Return TLS for a certificate and its key, both PEM; without them, None.
 
-    Without a certificate, a warning is logged unless the address is a loopback address.
+    A warning is logged unless the address is a loopback address. Flower's classic protocol has no
+    credentials for clients, and only the user knows who can reach the address.
     """
     _parse_address(address)
+    credentials = None
     if pair is not None:
         certificate, key = pair
         if b"BEGIN CERTIFICATE" not in certificate or b"PRIVATE KEY" not in key:
             raise ConfigError("certificates", "expected a certificate and then its key, as PEM")
-        return grpc.ssl_server_credentials([(key, certificate)])
+        credentials = grpc.ssl_server_credentials([(key, certificate)])
     if not is_loopback_address(address):
         log.warning(
-            "warning: %s has no TLS, so others in the network can read and change the models. "
-            "Pass `certificates` to start_server, and --ssl-certfile and --ssl-keyfile to an edge.",
+            "warning: anyone who reaches %s can read the model and send updates, since Flower's "
+            "clients have no credentials%s. Listen at the address of a VPN or a trusted network.",
             address,
+            " and it has no TLS" if pair is None else "",
         )
-    return None
+    return credentials
 
 
 def wait_for_server(

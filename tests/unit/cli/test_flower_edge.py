@@ -8,10 +8,10 @@ from tests.support.machines.ports import reserve_address
 @pytest.mark.parametrize(
     ("options", "problem"),
     [
-        ("--one-bit", "needs --each-client"),
-        ("--nodes-csv nodes.csv", "needs --each-client"),
+        ("--one-bit --edge-rounds 1", "--one-bit: --edge-rounds and"),
+        ("--nodes-csv nodes.csv --edge-rounds 2", "make an edge one client"),
         ("--each-client --exact-array 0", "needs --compress or --one-bit"),
-        ("--compress", "needs --each-client"),
+        ("--compress --edge-rounds 2", "make an edge one client"),
         ("--each-client --compress --one-bit", "cannot be combined"),
         ("--each-client --edge-rounds 2", "make an edge one client"),
     ],

@@ -142,7 +142,7 @@ def test_a_server_of_neither_kind_is_named(hierarchy):
 
 
 def find_advice(caplog):
-    return [line for line in caplog.messages if "--each-client" in line]
+    return [line for line in caplog.messages if "show the server each client" in line]
 
 
 @pytest.mark.medium

@@ -127,10 +127,10 @@ def test_the_figures_are_those_of_counting_relays(run, mode):
     top = EachClientSettings(one_bit=mode == "compressed")
     parent = run.start_edge(run.server, top) if has_top else run.server
     wide = run.enter_context(CountingWire(parent))
-    rounds = 2 if "rounds" in mode else None
-    site = run.start_edge(
-        wide.address, top if mode == "lone" else None, rounds=rounds, min_clients=2
-    )
+    rounds = None
+    if is_one_client:
+        rounds = 2 if "rounds" in mode else 1
+    site = run.start_edge(wide.address, rounds=rounds, min_clients=2)
     plain = run.enter_context(CountingWire(site))
     for number in (1, 2):
         run.start(serve_client, plain.address, number)
