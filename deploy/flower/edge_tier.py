@@ -133,7 +133,7 @@ server = ServerApp()
 
 
 def _check_app(folder: Path, tier: EdgeTierSettings) -> None:
-    """Raise ConfigError if edges cannot run an app; warn if they change its strategy's result."""
+    """Raise ConfigError if edges cannot run an app, or would change its strategy's result."""
     strategy_module = folder.joinpath(*(tier.edge_strategy or "").partition(":")[0].split("."))
     files = [file for file in iter_app_modules(folder) if file.with_suffix("") != strategy_module]
     check_sources_for_per_node_dp(files)
@@ -142,11 +142,12 @@ def _check_app(folder: Path, tier: EdgeTierSettings) -> None:
         load_edge_strategy(tier.edge_strategy, "edge-strategy", folder)
     else:
         for place, name in find_names_in_sources(files, PER_MODEL_STRATEGY_NAMES):
-            print(
-                f"warning: {name} ({place}) gets each edge's mean, not its devices' models; to "
-                "replace that, too, set edge-strategy in [tool.hierfl]",
-                flush=True,
-            )
+            problem = f"{name} gets each edge's mean, not its devices' models"
+            remedy = "set edge-strategy in [tool.hierfl]"
+            if tier.edge_rounds == 1:  # nobody has asked for a result other than Flower's
+                hint = f"Use `hierfl flower run`, whose edges relay, or {remedy}."
+                raise ConfigError(place, problem, hint)
+            print(f"warning: {place}: {problem}; to replace that, too, {remedy}", flush=True)
 
 
 def _forward_to_edge_run(

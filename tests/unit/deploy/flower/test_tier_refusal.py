@@ -50,6 +50,7 @@ def test_an_indirect_use_of_a_wrapper_is_refused(source, tmp_path):
 @pytest.fixture(
     params=[
         ("", f"{IMPORT}\n{WRAPPER}()", "noise would be too small. Use Diff"),
+        ("", "strategy.FedMedian()", "FedMedian gets each edge's mean"),
         ("edge-rounds = '二'", "", "edge-rounds should be 1 or more"),
         ("edge-strategy = 'nowhere:Median'", "", "edge-strategy.*nowhere"),
     ]
