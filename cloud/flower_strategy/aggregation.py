@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import cast
 
 import numpy as np
@@ -26,7 +26,8 @@ from hierfl.cloud.flower_strategy.state import StrategyState, find_unstorable_pa
 from hierfl.config import CLOUD, Config
 from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.errors import ConfigError
-from hierfl.flower.strategy_checks import cap_min_nodes
+from hierfl.flower.link.privacy_noise import NoiseSource, draw_noise_secret, draw_secret_noise
+from hierfl.flower.strategy_checks import cap_min_nodes, has_noise_multiplier
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.link.base_grid import DEFAULT_RUN_ID
@@ -145,7 +146,7 @@ class FlowerAggregation(Aggregation):
             self._make_reply(node, child, weights, missed) for node, child in children.items()
         ]
         self._requests = {}
-        with self._call_strategy("aggregate_train", state.round, _REPLY_HINT):
+        with self._call_strategy("aggregate_train", state.round, _REPLY_HINT), self._hide_noise():
             result = self._strategy.aggregate_train(state.round, replies)
         with report_strategy_errors(
             f"reading the result of {type(self._strategy).__name__}.aggregate_train",
@@ -231,9 +232,16 @@ class FlowerAggregation(Aggregation):
         generator = make_keyed_generator(self._config.seed, CLOUD, round_, 0, method)
         with (
             seeded_rng(int(generator.integers(1 << 63)), user_code=True),
+            draw_secret_noise(),
             report_strategy_errors(f"{method} in round {round_}", hint),
         ):
             yield
+
+    def _hide_noise(self) -> AbstractContextManager[None]:
+        """Return a context in which a private strategy's own draws do not follow from `seed`."""
+        if has_noise_multiplier(self._strategy):
+            return NoiseSource(draw_noise_secret()).seed_global_rngs()
+        return nullcontext()
 
     def _warn(self, *warnings: str) -> None:
         for warning in warnings:
@@ -255,6 +263,16 @@ def try_strategy(config: Config, model: FlatModel) -> list[str]:
         lr = make_lr_schedule(config, model.steepness).compute_rate(1)
         FlowerAggregation(config, model, algorithm, warnings.append).configure_round(state, lr)
     return warnings
+
+
+def check_strategy_allows_replay(config: Config) -> None:
+    """Raise ConfigError if `cloud.strategy` adds noise, which nobody can draw again."""
+    if config.cloud.strategy and has_noise_multiplier(load_strategy(config.cloud.strategy)):
+        raise ConfigError(
+            STRATEGY_KEY,
+            "its noise is secret and is not stored, so the run cannot be replayed",
+            "To check the other steps, replay a run whose noise_multiplier is 0.",
+        )
 
 
 def _is_mean_of_changes(reports: RoundReports) -> bool:

@@ -16,6 +16,7 @@ from hierfl.errors import ConfigError
 from hierfl.flower.strategy_checks import (
     DEFAULT_WEIGHT_KEY,
     find_per_model_strategy,
+    has_noise_multiplier,
     unwrap_strategy,
 )
 from hierfl.units import join_names
@@ -70,11 +71,11 @@ def describe_strategy_limits(strategy: Strategy, algorithm: Algorithm) -> Iterat
         )
     exchanges_gradients = not isinstance(get_round_opening(algorithm), EmptyRoundOpening)
     corrects_drift = exchanges_gradients or algorithm.sizes().edges
-    if any(hasattr(layer, "noise_multiplier") for layer in layers):
-        yield (
-            "its noise gives no differential privacy: it follows from `seed`, which all nodes "
-            "know; set `privacy`"
-        )
+    if has_noise_multiplier(strategy):
+        exact = "data statistics, the model's buffers and metrics"
+        if corrects_drift:
+            exact = f"the algorithm's drift corrections, {exact}"
+        yield f"its noise hides only the edges' weights, not {exact}; `privacy` protects devices"
     elif corrects_drift and find_per_model_strategy(strategy):
         yield (
             "the algorithm's drift corrections are still means over all edges, which a bad edge "

@@ -349,17 +349,21 @@ def describe_app_topology(config: Config) -> str:
     return "\n".join(lines)
 
 
+def do_edges_relay(app: App, tree: Tree) -> bool:
+    """Return whether the ServerApp's nodes are the devices, as they are in Flower."""
+    if app.edge_mode is None:
+        return not app.needs_edge_strategy(tree.most_rounds)
+    return app.relays
+
+
 def _describe_edge_mode(app: App, tree: Tree) -> str:
-    if app.edge_mode == "relay":
-        return "relay; the ServerApp sees each device"
     if app.edge_mode == "average":
         return "average; the ServerApp sees each device, with its edge's mean as the model"
+    if do_edges_relay(app, tree):
+        return "relay; the ServerApp sees each device"
     rounds = format_count(app.edge_rounds, "round")
     parent = "their parent" if tree.most_rounds > 1 else "the cloud"
-    text = f"{app.edge_strategy or 'FedAvg'}, {rounds} per round of {parent}"
-    if app.edge_mode is None and not app.needs_edge_strategy(tree.most_rounds):
-        return f"{text}; or relay, if the app needs each device's reply"
-    return text
+    return f"{app.edge_strategy or 'FedAvg'}, {rounds} per round of {parent}"
 
 
 def _describe_votes(app: App) -> str:

@@ -147,6 +147,7 @@ class DecodedReplyRecorder:
         return replayed + replies
 
     def _hash_messages(self, messages: list[Message]) -> Future[bytes]:
+        self._link.note_sent_arrays(messages)
         digest = self._journal.start_hashing(messages)
         digest.result()  # the compression changes the messages
         return digest

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from hierfl.apps.final_model import ModelNotFinite
 from hierfl.apps.journal import ReplyJournal
 from hierfl.apps.journal_files import count_saved_rounds
 from hierfl.apps.rounds import AppRoundTracker
@@ -59,6 +60,8 @@ def _drop_failed_replies(
     if errors.has_only_errors or errors.has_only_failed_to_train:
         journal.rewind(1 if errors.has_only_errors else grid.first_training_number)
         rounds.drop_all_rounds()
+    elif isinstance(error, ModelNotFinite):
+        journal.rewind(max(error.exchange_number, 1))
     elif isinstance(error, ServerAppFailed):
         if isinstance(error.__cause__, OSError) or journal.is_disk_full:
             return

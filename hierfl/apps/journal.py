@@ -200,8 +200,8 @@ class ReplyJournal:
     def seed_global_rngs(self) -> None:
         """Seed the global generators of Python, NumPy and PyTorch with a secret of the run.
 
-        Nodes must not be able to learn or guess the seed, because Flower draws the noise of
-        differential privacy from NumPy's generator.
+        Nodes must not be able to learn or guess the seed, because an app may draw noise for privacy
+        from these generators.
         """
         seed, numpy_seed = self._seeds
         random.seed(seed)

@@ -28,6 +28,7 @@ from hierfl.apps.app import (
 from hierfl.apps.awaited_replies import AwaitedReplyReporter
 from hierfl.apps.decoded_replies import DecodedReplyRecorder
 from hierfl.apps.early_end import ServerAppFailed, close_rounds_for_resume
+from hierfl.apps.final_model import FinalModel
 from hierfl.apps.flat_replay import replay_flat_exchanges
 from hierfl.apps.journal import ReplyJournal
 from hierfl.apps.members import make_exchange_members
@@ -38,7 +39,7 @@ from hierfl.apps.problem_printer import (
 )
 from hierfl.apps.resume_notice import ResumeNotice
 from hierfl.apps.rounds import AppRoundTracker
-from hierfl.apps.server_grid import NodesChanged, ServerAppGrid
+from hierfl.apps.server_grid import ServerAppGrid
 from hierfl.apps.shared_grid import FlowerAppGrid
 from hierfl.apps.strategy_calls import StrategyInterceptor
 from hierfl.apps.traffic_totals import get_vote_counts, summarize_votes
@@ -170,25 +171,18 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
         with (
             close_rounds_for_resume(out, grid, journal, rounds),
             interceptor.intercept_strategies(),
+            grid.noise.supply_flower(),
             DecodedReplyRecorder(grid, journal).intercept_grids(),
             replay_flat_exchanges(journal),
             adopt_compressors(),
             journal.enforce_refusal(),
         ):
             node_config = AppNodeConfigs(config).resolve(CLOUD)
-            run_app = partial(
-                _run_server_app,
-                app,
-                grid,
-                flower_app.run_config,
-                node_config,
-                compressors=compressors,
+            app_grid = _make_app_grid(config, app, edge_grid or grid)
+            seconds = _run_server_app(
+                app, grid, flower_app.run_config, node_config, app_grid, compressors
             )
-            try:
-                seconds = run_app(_make_app_grid(config, app, edge_grid or grid))
-            except NodesChanged:
-                journal.seed_global_rngs()  # a resumed run has drawn from other nodes until here
-                seconds = run_app(_make_app_grid(config, app, edge_grid or grid))
+            interceptor.final_model.check_finite()
         notice.announce()  # if the journal had all replies
         summary = _build_summary(state.config, rounds, seconds, state.joined_nodes)
         summary = _complete_warnings(out, summary, warnings, interceptor)
@@ -204,8 +198,8 @@ def _write_results(
 ) -> str:
     """Write the model and the summary, and end the run; return a line about the model."""
     # Before the summary, which marks the run as finished.
-    model_line = interceptor.final_model.save(out / RunFiles.APP_WEIGHTS)
-    if interceptor.final_model.exists:
+    model_line = interceptor.final_model.save(out)
+    if interceptor.final_model.is_known:
         summary = replace(summary, model_file=RunFiles.APP_WEIGHTS)
     write_summary(out, summary.to_json())
     state.handle(RunFinished(summary))
@@ -357,6 +351,8 @@ def _make_interceptor(
         hold_nodes=grid.hold_nodes if members.minimum else None,
         count_placed_devices=lambda node: members.count_devices(grid.names[node]),
         on_strategy=grid.note_strategy,
+        final_model=FinalModel(grid.count_exchanges),
+        noise=grid.noise,
         vote_key=config.app.vote_key if config.app else "",
     )
     if config.app is not None and edge_grid is not None:
@@ -389,7 +385,6 @@ def _make_app_grid(config: Config, app: ServerApp, grid: Grid) -> Grid:
     enable_batching()
     if not isinstance(inner, ServerAppGrid):
         return BatchingGrid(grid)
-    inner.prefer_relay()
     return BatchingGrid(grid, inner.allow_averaging)
 
 

@@ -9,29 +9,24 @@ from typing import Any
 
 from flwr.app import Message
 
+from hierfl.apps.app import do_edges_relay
 from hierfl.apps.shared_grid import FlowerAppGrid
 from hierfl.apps.topology_relay import TopologyRelay
 from hierfl.config import Config
 from hierfl.flower.edges.further_records import describe_left_out, pop_left_out_names
 from hierfl.flower.grid_wrapper import GridWrapper
 from hierfl.flower.strategy_checks import RELAY_OPTION, describe_refused_averaging
+from hierfl.migrate.journal import has_edges_as_nodes
 
 LISTINGS_BEFORE_HINT = 10
 """A ServerApp that asks for its nodes this often before its first message is waiting for more."""
 
 
-class NodesChanged(BaseException):
-    """The ServerApp must begin again with the devices as its nodes, since it has seen the edges.
-
-    This is no `Exception`, so that the ServerApp's exception handlers let it pass.
-    """
-
-
 class ServerAppGrid(GridWrapper):
     """The ServerApp's grid, whose nodes are the edges or the devices, as `app.edge_mode` says.
 
-    If that key is not set, the edges relay the messages of an app that their own strategy cannot
-    handle.
+    If that key is not set, the nodes are the devices, unless the edges have rounds or a strategy of
+    their own, or the saved replies of a resumed run are those of the edges.
 
     Args:
         config: the topology.
@@ -55,14 +50,14 @@ class ServerAppGrid(GridWrapper):
         assert config.app is not None
         self.relay = TopologyRelay(link, config.tree)
         self.relay.announce = report
-        super().__init__(self.relay if config.app.relays else link)
+        is_relaying = do_edges_relay(config.app, config.tree)
+        if config.app.edge_mode is None and has_edges_as_nodes(link.peek_saved_node_ids()):
+            is_relaying = False
+        super().__init__(self.relay if is_relaying else link)
         self._link = link
         self._report = report
         self._warn = warn
         self._always_averages = config.app.edge_mode == "average"
-        self._may_choose = config.app.edge_mode is None and not config.app.needs_edge_strategy(
-            config.tree.most_rounds
-        )
         self._listing_count = 0
         self._left_out: set[str] = set()  # what has been warned of
         self.allow_averaging(False)
@@ -71,21 +66,6 @@ class ServerAppGrid(GridWrapper):
     def is_relaying(self) -> bool:
         """Whether the ServerApp's nodes are the devices."""
         return self._grid is self.relay
-
-    def prefer_relay(self, *, has_addressed_edges: bool = False) -> None:
-        """Let the edges relay, unless the topology or an earlier exchange has decided otherwise.
-
-        Raises:
-            NodesChanged: if the ServerApp has already seen the edges as its nodes.
-        """
-        if self._may_choose and not (self.is_relaying or self._link.has_exchanged):
-            self._grid = self.relay
-            if self._listing_count or has_addressed_edges:
-                self._report(
-                    "the ServerApp needs each device's reply, so it begins again with the devices "
-                    f"as its nodes; {RELAY_OPTION} avoids this"
-                )
-                raise NodesChanged
 
     def allow_averaging(self, is_allowed: bool) -> None:
         """Say whether the receiver of the next replies is known to need only the models' mean."""

@@ -9,6 +9,7 @@ part, and at the cloud saves the replies in the journal. After a restart of the 
 
 from __future__ import annotations
 
+import json
 import logging
 import threading
 import uuid
@@ -50,6 +51,7 @@ from hierfl.flower.link.app_messages import (
     is_train_message,
     needs_further_secure_stage,
 )
+from hierfl.flower.link.privacy_noise import NoiseSource, draw_noise_secret
 from hierfl.flower.link_grid import LinkGrid
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply
 from hierfl.link.exchange import MessageExchange, is_missing_reply
@@ -117,6 +119,8 @@ class FlowerAppGrid(LinkGrid):
         options: see `LinkGrid`.
 
     Attributes:
+        noise: the source of the ServerApp's privacy noise. Each saved exchange gives it a new
+            secret, which is stored only with the replies that it hides.
         float32_ledger: counts what `ledger` would count if all numbers were float32.
         plain_traffic: counts what `ledger` would count without compression and votes.
         exchange_members: says which children take part; replace it before the grid opens.
@@ -151,6 +155,7 @@ class FlowerAppGrid(LinkGrid):
         **options: Any,
     ) -> None:
         super().__init__(address, children, **options)
+        self.noise = NoiseSource()
         self.float32_ledger = self.votes.float32_ledger
         self.plain_traffic = PlainTraffic()
         self._journal = journal
@@ -160,7 +165,7 @@ class FlowerAppGrid(LinkGrid):
         self.state_tracker: StateLedger | StateForwarder = StateForwarder(MessageStamp())
         if journal is not None:
             self.state_tracker = self.state_ledger
-            journal.on_recall = self.state_ledger.replay_note
+            journal.on_recall = self._replay_note
         self.on_attendance: Callable[[Message, ExchangeAttendance, Collection[str]], None] = (
             lambda message, attendance, answered: None
         )
@@ -243,6 +248,8 @@ class FlowerAppGrid(LinkGrid):
             is_relayed = bundle.is_bundle(messages[0])
             observed = bundle.unpack_requests(messages[0].content) if is_relayed else messages
             self.round_tracker.observe_messages(observed)
+            if recorded_call.get() is None:  # otherwise the messages are compressed
+                self.note_sent_arrays(observed)
         journal = self._journal
         if journal is not None and any(map(is_train_message, messages[:1])):
             self.first_training_number = self.first_training_number or journal.next_number
@@ -270,6 +277,17 @@ class FlowerAppGrid(LinkGrid):
         digest.result()
         return exchange
 
+    def note_sent_arrays(self, messages: Sequence[Message]) -> None:
+        """Show the `FinalModel` the first of a batch's train messages, before any compression."""
+        if self.strategy_interceptor is not None and any(map(is_train_message, messages[:1])):
+            self.strategy_interceptor.final_model.note_message(messages[0])
+
+    def count_exchanges(self) -> int:
+        """Return the journal's number of the last exchange that is over; 0 if there is none."""
+        if self._journal is None:
+            return 0
+        return self._journal.next_number - 1
+
     def save_replies(
         self,
         request_digest: Future[bytes],
@@ -281,7 +299,9 @@ class FlowerAppGrid(LinkGrid):
         assert self._journal is not None
         ledger = self.state_ledger
         round_ = max((exchange.trained_round for exchange in exchanges), default=0)
-        note = ledger.make_note([exchange.states for exchange in exchanges], round_)
+        secret = draw_noise_secret()
+        self.noise.replace_secret(secret)
+        note = ledger.make_note([exchange.states for exchange in exchanges], round_, secret)
         number = self._journal.next_number
         self._journal.save_replies(request_digest, replies, nodes, note, ledger.has_states)
         if replies:
@@ -289,6 +309,10 @@ class FlowerAppGrid(LinkGrid):
         if any(exchange.is_training for exchange in exchanges):
             self.last_training_number = number
         self.after_saving()
+
+    def _replay_note(self, note: bytes) -> None:
+        self.state_ledger.replay_note(note)
+        self.noise.replace_secret(json.loads(note or "{}").get("noise"))
 
     def replay_exchange(self, messages: list[Message], saved: list[Message]) -> MessageExchange:
         """Return an exchange with replies from the journal, and record who took part in it."""

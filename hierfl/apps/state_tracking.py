@@ -179,13 +179,22 @@ class StateLedger:
         if version or node in self._versions:
             self._versions[node] = version
 
-    def make_note(self, batches: Sequence[StampedBatch], round_: int = 0) -> bytes:
-        """Return what the journal keeps of a round's batches whose replies it saves together."""
+    def make_note(
+        self, batches: Sequence[StampedBatch], round_: int = 0, noise: str | None = None
+    ) -> bytes:
+        """Return what the journal keeps of a round's batches whose replies it saves together.
+
+        Args:
+            batches: the batches.
+            round_: the last round whose training is complete with these batches.
+            noise: the secret of the privacy noise that hides the replies.
+        """
         report = merge_state_reports(
             [batch_report for batch in batches for batch_report in batch.reports]
         )
         note = {
             "round": round_,
+            "noise": noise,
             "attempt": self._attempt,
             "batch": max((batch.stamp.position[0].batch for batch in batches), default=0),
             "versions": {change.node: change.after for change in report.changes},

@@ -7,7 +7,7 @@ training loop, whether `Strategy.start` or the app's own, calls the strategy's m
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from inspect import signature
 from typing import Any, Protocol
@@ -19,8 +19,10 @@ from hierfl.apps.final_model import FinalModel
 from hierfl.apps.rounds import AppRoundTracker
 from hierfl.errors import ConfigError
 from hierfl.flower.edges import node_metrics
+from hierfl.flower.grid_wrapper import GridWrapper
 from hierfl.flower.link.app_messages import STRATEGY_PRIVACY, find_privacy_mechanism
 from hierfl.flower.link.flower_patches import intercept_methods, intercept_strategy_start
+from hierfl.flower.link.privacy_noise import NoiseSource
 from hierfl.flower.link.vote_channel import PRIVACY_HINT, describe_bypassed_privacy
 from hierfl.flower.strategy_checks import (
     RELAY_OPTION,
@@ -30,8 +32,8 @@ from hierfl.flower.strategy_checks import (
     find_per_model_strategy,
     get_weight_key,
     has_differential_privacy,
+    has_noise_multiplier,
     lower_min_nodes,
-    needs_device_replies,
     needs_only_mean,
     refuse_robust_strategy,
     unwrap_strategy,
@@ -53,15 +55,12 @@ AVERAGED_MODELS_WARNING = (
 )
 
 
-class EdgeModeChooser(Protocol):
+class EdgeMode(Protocol):
     """What an interceptor needs of a `ServerAppGrid`."""
 
     @property
     def is_relaying(self) -> bool:
         """Whether the ServerApp's nodes are the devices."""
-
-    def prefer_relay(self, *, has_addressed_edges: bool = False) -> None:
-        """Let the edges relay, unless the topology or an earlier exchange has decided otherwise."""
 
     def allow_averaging(self, is_allowed: bool) -> None:
         """Say whether only the mean of the next replies' models is needed."""
@@ -83,9 +82,10 @@ class StrategyInterceptor:
         hold_nodes: `FlowerAppGrid.hold_nodes`, if the topology says how many nodes suffice; None:
             a strategy waits for its own minimum.
         count_placed_devices: returns the devices at the child with a node id, if they can move.
-        edge_mode: chooses between the edges and the devices as nodes; None: there is no choice.
+        edge_mode: says whether the edges or the devices are the nodes; None: there are no edges.
         on_strategy: gets each strategy before it makes messages.
         final_model: receives the arrays that strategies return.
+        noise: seeds the global generators while a strategy with noise aggregates.
         vote_key: see `App.vote_key`.
         has_aggregated_replies: whether a strategy has aggregated since the last messages.
     """
@@ -97,13 +97,15 @@ class StrategyInterceptor:
     edge_strategy: str | None = None
     hold_nodes: Callable[[], AbstractContextManager[int]] | None = None
     count_placed_devices: Callable[[int], int | None] = lambda node_id: None
-    edge_mode: EdgeModeChooser | None = None
+    edge_mode: EdgeMode | None = None
     on_strategy: Callable[[Strategy], None] = lambda strategy: None
     final_model: FinalModel = field(default_factory=FinalModel)
+    noise: NoiseSource = field(default_factory=NoiseSource)
+    _open_calls: int = 0  # of configuring and aggregating, since a wrapper calls its strategy
     _open_starts: int = 0  # a wrapper's or subclass's `start` calls another one
     vote_key: str = ""
     _warned: set[str] = field(default_factory=set)
-    _looping_strategy: object = None  # the one that Flower's own `start` runs
+    _looping_strategy: object = None  # the one that Flower's own `start` runs on hierfl's grid
     has_aggregated_replies: bool = False
 
     @property
@@ -115,7 +117,7 @@ class StrategyInterceptor:
         return bool(self.edge_rounds) and not self._is_relaying
 
     def check_messages(self, messages: Sequence[Message]) -> None:
-        """Relay what edges cannot handle as nodes; warn of messages that no strategy has made."""
+        """Refuse votes that would bypass privacy; warn of messages that no strategy has made."""
         if messages:
             self.has_aggregated_replies = False
         if (
@@ -126,8 +128,6 @@ class StrategyInterceptor:
             self._refuse_votes(privacy)
         if not self._sees_edges:
             return
-        if self.edge_mode is not None and any(map(_lacks_numeric_model, messages)):
-            self.edge_mode.prefer_relay(has_addressed_edges=True)
         if any(node_metrics.NODE_METRICS_KEY not in message.content for message in messages):
             self._warn_of_averaging("the ServerApp", AVERAGED_METRICS_WARNING)
 
@@ -151,18 +151,17 @@ class StrategyInterceptor:
     ) -> Any:
         is_older = isinstance(strategy, OlderStrategy)  # it returns pairs of a proxy and a `FitIns`
         self.on_strategy(strategy)
-        self.final_model.note_round([*args, *kwargs.values()])
+        if not self._open_calls:
+            self.final_model.note_round([*args, *kwargs.values()])
         if has_differential_privacy(strategy):
             self._refuse_votes(STRATEGY_PRIVACY)
         if self.vote_key == "app.votes_per_round":
             refuse_robust_strategy(strategy)
-        if self.edge_mode is not None and (is_older or needs_device_replies(strategy)):
-            self.edge_mode.prefer_relay()
         self._cap_min_nodes(strategy)
         self.round_tracker.weight_key = get_weight_key(strategy)
         if self._sees_edges:
             self._check_with_edges(strategy)
-        with self._adopt_topology_minimum(strategy):
+        with self._adopt_topology_minimum(strategy), self._count_call():
             requests = list(method(*args, **kwargs) or ())
         node_ids = [
             request[0].node_id if is_older else request.metadata.dst_node_id for request in requests
@@ -178,6 +177,14 @@ class StrategyInterceptor:
             is_known = strategy is self._looping_strategy and needs_only_mean(strategy)
             self.edge_mode.allow_averaging(is_known)
         return requests
+
+    @contextmanager
+    def _count_call(self) -> Iterator[None]:
+        self._open_calls += 1
+        try:
+            yield
+        finally:
+            self._open_calls -= 1
 
     def _refuse_votes(self, privacy: str) -> None:
         """End a run with votes at once; its nodes would refuse only at their first step."""
@@ -247,12 +254,13 @@ class StrategyInterceptor:
         if not self._open_starts:
             self.final_model.note_start([*args, *kwargs.values()])
         self._open_starts += 1
+        result = None
         try:
             result = self._start_with_metrics(method, *args, **kwargs)
         finally:
             self._open_starts -= 1
-        if not self._open_starts:
-            self.final_model.note_result(result)
+            if not self._open_starts:
+                self.final_model.note_result(result)
         return result
 
     def _start_with_metrics(self, method: StrategyMethod, /, *args: Any, **kwargs: Any) -> Any:
@@ -275,7 +283,8 @@ class StrategyInterceptor:
         self, method: StrategyMethod, strategy: Strategy, *args: Any, **kwargs: Any
     ) -> Any:
         """Also intercept `super().start`, to which a subclass may pass its own `evaluate_fn`."""
-        self._looping_strategy = strategy
+        if _is_own_grid(args[0] if args else kwargs.get("grid")):
+            self._looping_strategy = strategy
         try:
             return self._intercept_start(method, strategy, *args, **kwargs)
         finally:
@@ -292,17 +301,20 @@ class StrategyInterceptor:
         return found
 
     def _intercept_aggregate(
-        self, method: StrategyMethod, strategy: object, *args: Any, **kwargs: Any
+        self, method: StrategyMethod, strategy: Strategy, *args: Any, **kwargs: Any
     ) -> Any:
         if self.edge_mode is not None:
             self.edge_mode.allow_averaging(False)
+        seeding = self.noise.seed_global_rngs if has_noise_multiplier(strategy) else nullcontext
         try:
-            found = method(*args, **kwargs)
+            with seeding(), self._count_call():
+                found = method(*args, **kwargs)
         except Exception:
             self.has_aggregated_replies = False  # also if a strategy within this one has succeeded
             raise
         self.has_aggregated_replies = True
-        if isinstance(found, tuple):
+        # What a wrapped strategy returns may still lack the wrapper's noise or step.
+        if isinstance(found, tuple) and not self._open_calls:
             self.final_model.note_aggregate(found[0], type(strategy).__name__)
         metrics = found[-1] if isinstance(found, tuple) else found
         if isinstance(metrics, Mapping):
@@ -315,9 +327,8 @@ def _is_overridden(strategy: object, name: str) -> bool:
     return method is not None and not node_metrics.is_library_function(method)
 
 
-def _lacks_numeric_model(message: Message) -> bool:
-    """Return whether a message has no arrays that an edge's strategy could start from."""
-    model = next(iter(message.content.array_records.values()), None)
-    return model is None or (
-        bool(model) and all(array.dtype in ("", "uint8") for array in model.values())
-    )
+def _is_own_grid(grid: object) -> bool:
+    """Return whether a grid and those that it wraps are hierfl's, which do not judge models."""
+    if not type(grid).__module__.startswith("hierfl."):
+        return False
+    return not isinstance(grid, GridWrapper) or _is_own_grid(grid.wrapped_grid)

@@ -19,6 +19,11 @@ class GridWrapper(Grid):
         self._grid = grid
 
     @property
+    def wrapped_grid(self) -> Grid:
+        """The grid that gets the calls."""
+        return self._grid
+
+    @property
     def wakes_on_reply(self) -> bool:
         """Whether the wrapped grid opts in to the loop of `hierfl.flower.link.strategy_loop`."""
         return getattr(self._grid, "wakes_on_reply", False) is True

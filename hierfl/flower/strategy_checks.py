@@ -10,16 +10,17 @@ from __future__ import annotations
 import ast
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from inspect import getattr_static
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 
+import numpy as np
 from flwr.serverapp.strategy import (
     Bulyan,
     DifferentialPrivacyClientSideFixedClipping,
     FedMedian,
     FedTrimmedAvg,
-    FedXgbBagging,
-    FedXgbCyclic,
     MultiKrum,
     QFedAvg,
     Strategy,
@@ -105,18 +106,23 @@ AVERAGING_STRATEGIES = frozenset(
 
 def needs_only_mean(strategy: object) -> bool:
     """Return whether all code of a strategy that sees the models is known to average them."""
-    functions = [
-        getattr(strategy, name)
-        for name in ("aggregate_train", "aggregate_fit", "_check_and_log_replies")
-        if hasattr(strategy, name)
-    ]
-    owners = {getattr(function, "__qualname__", "").partition(".")[0] for function in functions}
-    if aggregate_metrics := getattr(strategy, "train_metrics_aggr_fn", None):
-        functions.append(aggregate_metrics)  # it gets whole replies
-    packages = {
-        str(getattr(function, "__module__", "")).partition(".")[0] for function in functions
-    }
-    return packages == {"flwr"} and owners <= AVERAGING_STRATEGIES
+    names = ("aggregate_train", "aggregate_fit", "_check_and_log_replies")
+    methods = [getattr_static(strategy, name) for name in names if hasattr(strategy, name)]
+    aggregate_metrics = getattr(strategy, "train_metrics_aggr_fn", None)  # it gets whole replies
+    if aggregate_metrics and not _get_flower_name(aggregate_metrics):
+        return False
+    owners = {_get_flower_name(method).partition(".")[0] for method in methods}
+    return bool(owners) and owners <= AVERAGING_STRATEGIES
+
+
+def _get_flower_name(function: object) -> str:
+    """Return the qualified name of a function of Flower; "" for any other callable."""
+    # `functools.wraps` gives a user's function Flower's `__module__` and `__qualname__`.
+    if not isinstance(function, FunctionType):
+        return ""
+    if not function.__globals__.get("__name__", "").startswith("flwr."):
+        return ""
+    return function.__code__.co_qualname
 
 
 NON_AVERAGING_STRATEGIES = (Bulyan, FedMedian, FedTrimmedAvg, MultiKrum, QFedAvg)
@@ -188,6 +194,11 @@ def has_differential_privacy(strategy: Strategy | OlderStrategy) -> bool:
     return bool(_find_dp_wrappers(strategy))
 
 
+def has_noise_multiplier(strategy: Strategy | OlderStrategy) -> bool:
+    """Return whether a strategy, or one that it wraps, has a `noise_multiplier` other than 0."""
+    return any(np.any(getattr(layer, "noise_multiplier", 0)) for layer in unwrap_strategy(strategy))
+
+
 def check_dp_sample_size(strategy: Strategy | OlderStrategy, nodes: int) -> None:
     """Raise ConfigError if a strategy's DP noise assumes more nodes than a round has."""
     for layer in _find_dp_wrappers(strategy):
@@ -227,13 +238,6 @@ def check_dp_with_edges(strategy: Strategy, rounds: int, edge_strategy: str | No
                 "at the edges, its noise may be too small",
                 "Leave the edges their FedAvg, or run the app without edges.",
             )
-
-
-def needs_device_replies(strategy: Strategy) -> bool:
-    """Return whether a strategy cannot work with one reply from each edge."""
-    return any(
-        isinstance(layer, FedXgbBagging | FedXgbCyclic) for layer in unwrap_strategy(strategy)
-    ) or not all(isinstance(layer, EDGE_SAFE_DP_STRATEGY) for layer in _find_dp_wrappers(strategy))
 
 
 def check_sources_for_per_node_dp(files: Iterable[Path]) -> None:

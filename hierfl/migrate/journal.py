@@ -44,6 +44,9 @@ _LAST_FORMAT_WITH_MARKERS = 2
 
 _CHECKSUM_BYTES = 32
 
+_LOWEST_ROUTE = 1 << 32
+"""The journal has the id of a device behind an edge that relays as a number from this one on."""
+
 _COMPRESSION_RECORD = "hierfl.onebit"
 _NODE_METRICS_RECORD = "hierfl.metrics"
 _COMPRESSED_STYPE = "hierfl.compressed"
@@ -121,6 +124,19 @@ def find_former_seeds(folder: Path) -> Seeds | None:
     return None
 
 
+def has_edges_as_nodes(first_node_ids: Sequence[int] | None) -> bool:
+    """Return whether a run without `app.edge_mode` has begun with the edges as its nodes.
+
+    Up to 0.12.0, edges ran FedAvg without that key, except for apps that could not work so. Only
+    the journal has kept this choice. A stored topology does not get the key, since its new runs
+    must have Flower's result.
+
+    Args:
+        first_node_ids: the node ids that the journal's first exchange has; None: it has none.
+    """
+    return any(node_id < _LOWEST_ROUTE for node_id in first_node_ids or ())
+
+
 class JournalMigration:
     """Fits the exchanges in the files of formats 1 and 2 to today's messages and replies.
 
@@ -176,7 +192,7 @@ class JournalMigration:
                 f"hierfl {self._release} began this run with compression, and its saved replies "
                 "do not fit the messages of this round; all replies are kept",
                 "Restore the app and its files as they were. To train again from this round, "
-                f"delete {saved.file.name} and the files after it.",
+                f"move {saved.file.name} and the files after it to another folder.",
             )
         return 0
 

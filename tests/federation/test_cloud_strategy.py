@@ -205,7 +205,7 @@ def test_a_topology_with_an_object_gives_the_same_model_again(tmp_path):
         ({"FedAvg": {"weighted_by_key": "size"}}, [], "number of samples"),
         (project.ConfigSender, [], "(epochs) has no effect"),
         (project.OwnEvaluator, [], "aggregate_evaluate"),
-        (project.clip_at_server, [], "no differential privacy"),
+        (project.clip_at_server, [], "its noise hides only"),
         ({project.ModelShifter: {"shift": 1}}, [MIXED], "0.weight"),
         ({project.ModelShifter: {"shift": -1}}, [MIXED], "running_var"),
     ],

@@ -136,6 +136,8 @@ def read_files(folder: Path) -> dict[str, bytes]:
         ("0.11.0", "compress edges"),
         ("0.7.0", "OneBit loop sampled"),
         ("0.12.0", "compress OneBit loop"),
+        ("0.12.0", "edges"),
+        ("0.12.0", "older edges"),
         ("now", "compress sampled relay"),
         ("now", "compress OneBit loop"),
         ("now", "OneBit edges"),

@@ -42,7 +42,7 @@ class DirectGrid:
 
 
 REGION = """
-app: {path: app, edge_mode: relay}
+app: {path: app}
 edges:
 - {name: alone}
 - {name: south, devices: 2}
@@ -63,7 +63,6 @@ def test_each_strategy_has_flowers_result(command, tmp_path):
     for name, expected in relayed_app.try_strategies(DirectGrid()).items():
         assert results[name] == pytest.approx(expected, rel=1e-9), name
     assert "the edges average" in done.stdout and "pass on each device's reply" in done.stdout
-    assert ("begins again" in done.stdout) == command.startswith("flower")
     assert len(summary(tmp_path / "run")["failures"]) == 3
 
 

@@ -22,6 +22,7 @@ from hierfl.flower.classic import records
 from hierfl.flower.classic.server_watch import LEFT_RESULT, ServerWatch
 from hierfl.flower.edges.cluster import ClusterClientApp, EdgeSettings
 from hierfl.flower.edges.relay_grid import RelayGrid
+from hierfl.flower.link.privacy_noise import draw_secret_noise
 from hierfl.link import frames
 from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.channel_options import MAX_FRAME_BYTES
@@ -142,7 +143,9 @@ class ClassicUplink:
         self._round += kind == "train"
         request = Message(content, 0, kind, group_id=str(self._round or 1))
         try:
-            return records.encode_result(kind, self._cluster(request, self._context).content)
+            with draw_secret_noise():
+                reply = self._cluster(request, self._context)
+            return records.encode_result(kind, reply.content)
         except _CallEnded:
             raise
         except Exception as error:  # a strategy can raise anything

@@ -1,7 +1,7 @@
 """Every change that hierfl makes to Flower's classes and modules, and why Flower needs it.
 
-Only processes that run a user's app, script or training loop are patched. The nodes of a
-topology without an app are not. docs/reference/flower-app-rules.md has the same list for users.
+Only processes that run a user's app, script, strategy or training loop are patched.
+docs/reference/flower-app-rules.md has the same list for users.
 
 `Strategy.start`
     From Flower 1.43 on, this loop sleeps between polls, and aggregates replies in the order of
@@ -15,6 +15,8 @@ topology without an app are not. docs/reference/flower-app-rules.md has the same
 `__call__` of both `LocalDpMod` classes
     The ballots of an optimizer would bypass this mod's noise. No message shows that it is in use,
     and apps often create it inside a mod of their own.
+`np` in the modules of differential privacy, and their `add_gaussian_noise` functions
+    They draw from NumPy's global generator, whose seed nodes may know; see `privacy_noise`.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from hierfl.flower.link.app_messages import (
     is_train_message,
 )
 from hierfl.flower.link.flower_patches import patch_local_dp_mods
+from hierfl.flower.link.privacy_noise import draw_secret_noise
 from hierfl.flower.link.vote_channel import VoteChannel, VoteInterrupted, raise_if_vote_failed
 from hierfl.link import frames
 from hierfl.link import link_pb2 as pb
@@ -100,7 +101,7 @@ class _VotingSession(MessageSession):
             channel.privacy = find_privacy_mechanism(request)
         responder.raise_hidden_error = raise_if_vote_failed
         try:
-            with channel.open_to_optimizers():
+            with channel.open_to_optimizers(), draw_secret_noise():
                 return responder.answer_message(request)
         except VoteInterrupted as reason:
             log.warning("%s gives up its train message: %s", self.node_name, reason)

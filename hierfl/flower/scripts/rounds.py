@@ -18,6 +18,7 @@ from hierfl.flower.compression.formats import choose_server_end
 from hierfl.flower.compression.report import report_compression
 from hierfl.flower.edges.cluster import CLUSTER_MEAN_KEY
 from hierfl.flower.edges.further_records import describe_left_out, pop_left_out_names
+from hierfl.flower.link.privacy_noise import draw_secret_noise
 from hierfl.flower.older_messages import OLDER_WEIGHT_KEY
 from hierfl.flower.scripts.open_grid import OpenGrid
 from hierfl.flower.strategy_checks import (
@@ -105,6 +106,7 @@ class ScriptRounds:
         self._update_clients()
         try:
             with (
+                draw_secret_noise(),
                 report_compression(lambda: self._batches.compressors),
                 PeriodicThread(self._update_clients, REGISTRATION_INTERVAL_S, "clients"),
             ):

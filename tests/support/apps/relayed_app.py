@@ -66,7 +66,7 @@ def ask_for_bytes(grid):
 
 def try_strategies(grid):
     results = {"bytes": ask_for_bytes(grid)}
-    private = strategy.DifferentialPrivacyServerSideFixedClipping(strategy.FedAvg(), 0.1, 1.0, 6)
+    private = strategy.DifferentialPrivacyServerSideFixedClipping(strategy.FedAvg(), 0.0, 1.0, 6)
     strategies = {
         "all": strategy.FedAvg(min_available_nodes=6),
         "sampled": strategy.FedAvg(fraction_train=0.5, fraction_evaluate=0.4),

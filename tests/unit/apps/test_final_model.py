@@ -7,13 +7,13 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from flwr.app import Array, ArrayRecord
+from flwr.app import Array, ArrayRecord, ConfigRecord
 from flwr.common import Parameters, ndarrays_to_parameters
 from flwr.server.strategy import FedAvg as OlderFedAvg
 from flwr.serverapp.strategy import FedAvg
 from safetensors.numpy import load_file
 
-from hierfl.apps.final_model import NO_MODEL_LINE
+from hierfl.apps.final_model import NO_MODEL_LINE, ModelNotFinite
 from hierfl.apps.strategy_calls import StrategyInterceptor
 from hierfl.errors import HierflError
 from hierfl.flower import Compressed
@@ -33,11 +33,11 @@ def make_record(**arrays):
     return ArrayRecord({name: Array(np.asarray(values)) for name, values in arrays.items()})
 
 
-def train(strategy, rounds):
+def train(strategy, rounds, first=None):
     grid = Mock(["send_and_receive", "get_node_ids", "push_messages", "pull_messages"])
     for method in (grid.send_and_receive, grid.get_node_ids, grid.push_messages):
         method.return_value = []
-    return strategy.start(grid, make_record(w=[0]), rounds)
+    return strategy.start(grid, first or make_record(w=[0]), rounds)
 
 
 @pytest.fixture
@@ -49,12 +49,12 @@ def model():
 
 @pytest.fixture
 def file(tmp_path):
-    return tmp_path / "kept.safetensors"
+    return tmp_path / "app-model.safetensors"
 
 
 def test_a_wrapped_strategys_result_is_kept_although_the_app_empties_it(model, file):
     train(Compressed(Counting()), 5).arrays.clear()
-    assert model.save(file) == f"model: {file}"
+    assert model.save(file.parent) == f"model: {file}"
     assert load_file(file)["w"] == 3
 
 
@@ -66,22 +66,63 @@ def test_what_a_subclass_returns_wins_over_the_last_round(model, file):
             return result
 
     train(Best(), 3)
-    assert model.save(file) == f"model: {file}"
+    assert model.save(file.parent) == f"model: {file}"
     assert load_file(file)["w"] == 1
 
 
-def test_of_several_starts_the_last_that_trains_is_kept(model, file):
-    for rounds in (3, 2, 0):
-        train(Counting(), rounds)
-    assert "the last of 2 trainings" in model.save(file)
+def test_of_trainings_that_continue_each_other_the_last_is_the_model(model, file):
+    train(Counting(), 2, train(Counting(), 3).arrays)
+    train(Counting(), 0)
+    assert model.save(file.parent) == f"model: {file}"
     assert load_file(file)["w"] == 2
 
 
-def test_an_own_loop_keeps_the_last_aggregate(model, file):
-    for number in range(1, 6):
-        Counting().aggregate_train(number, [])
-    assert "what Counting has aggregated last" in model.save(file)
+def test_the_last_of_separate_trainings_is_kept_but_not_as_the_model(model, file):
+    for rounds in (3, 2):
+        train(Counting(), rounds)
+    assert "several trainings" in model.save(file.parent)
+    assert not model.is_known and not file.exists()
+    assert load_file(file.with_name("app-arrays.safetensors"))["w"] == 2
+
+
+def loop(rounds, adopt, strategy=None):
+    """Train in a loop whose next model is `adopt(model, aggregate)`."""
+    strategy = strategy or Counting()
+    weights = np.zeros(1)
+    for number in range(1, rounds + 1):
+        strategy.configure_train(number, make_record(w=weights), ConfigRecord(), Mock())
+        weights = adopt(weights, strategy.aggregate_train(number, [])[0]["w"].numpy())
+
+
+def test_a_loop_that_adopts_its_aggregates_has_the_last_as_its_model(model, file):
+    loop(3, lambda weights, aggregate: aggregate.astype("f4"))
+    assert model.save(file.parent) == f"model: {file}"
     assert load_file(file)["w"] == 3
+
+
+@pytest.mark.parametrize("rounds", [1, 2, 3])
+def test_a_change_is_not_saved_as_the_model(model, file, rounds):
+    loop(rounds, np.add)
+    model.save(file.parent)
+    assert not model.is_known and not file.exists()
+
+
+def test_an_aggregate_to_which_a_loop_adds_noise_is_in_no_file(model, file):
+    loop(2, lambda weights, aggregate: aggregate + 0.1)
+    assert "no model was kept" in model.save(file.parent)
+    assert not [*file.parent.iterdir()]
+
+
+def test_a_loop_may_reject_an_aggregate_that_is_not_finite(model):
+    class Diverging(Counting):
+        def aggregate_train(self, server_round, replies):
+            return make_record(w=[np.nan]), None
+
+    loop(1, np.add, Diverging())
+    with pytest.raises(ModelNotFinite):
+        model.check_finite()
+    Diverging().configure_evaluate(1, make_record(w=[0.0]), ConfigRecord(), Mock())
+    model.check_finite()
 
 
 def test_an_older_server_may_treat_the_aggregate_as_an_update(model, file):
@@ -89,14 +130,14 @@ def test_an_older_server_may_treat_the_aggregate_as_an_update(model, file):
     update = Mock(parameters=ndarrays_to_parameters([np.ones(1)]), num_examples=1)
     strategy.aggregate_fit(1, [(None, update)], [])
     strategy.evaluate(1, parameters=ndarrays_to_parameters([np.full(1, 8)]))
-    model.save(file)
+    model.save(file.parent)
     assert load_file(file)["0"] == 8
 
 
 def test_an_untrained_model_is_not_kept(model, file):
     train(FedAvg(fraction_train=0, fraction_evaluate=0), 2)
     OlderFedAvg().evaluate(1, ndarrays_to_parameters([np.ones(1)]))
-    assert model.save(file) == NO_MODEL_LINE
+    assert model.save(file.parent) == NO_MODEL_LINE
     assert not file.exists()
 
 
@@ -109,7 +150,7 @@ def test_arrays_keep_their_values_shapes_and_dtypes(model, file):
         "größe/0": np.array([True, False, True]),
     }
     model.note_result(make_record(**arrays))
-    model.save(file)
+    model.save(file.parent)
     loaded = load_file(file)
     for name, values in arrays.items():
         assert np.array_equal(loaded[name], values)
@@ -119,7 +160,7 @@ def test_arrays_keep_their_values_shapes_and_dtypes(model, file):
 def test_what_safetensors_cannot_hold_is_kept_as_bytes(model, file):
     tensors = ndarrays_to_parameters([np.ones(2), np.array(["cat", "dog"])]).tensors
     model.note_result(Parameters([*tensors, b'{"trees": []}'], ""))
-    assert "raw bytes: 1" in model.save(file)
+    assert "raw bytes: 1" in model.save(file.parent)
     loaded = load_file(file)
     assert np.load(BytesIO(loaded["1"].tobytes())).tolist() == ["cat", "dog"]
     assert loaded["2"].tobytes() == b'{"trees": []}'
@@ -129,7 +170,7 @@ def test_a_failed_write_names_the_file(model, file):
     train(Counting(), 1)
     file.mkdir()
     with pytest.raises(HierflError, match=f"cannot write .*{file.name}"):
-        model.save(file)
+        model.save(file.parent)
 
 
 def test_a_start_that_returns_its_initial_arrays_is_no_training(model, file):
@@ -144,7 +185,7 @@ def test_a_start_that_returns_its_initial_arrays_is_no_training(model, file):
     assert not model.exists
     train(Counting(), 3)
     train(Compressed(evaluation), 1)
-    assert model.save(file) == f"model: {file}"
+    assert model.save(file.parent) == f"model: {file}"
     assert load_file(file)["w"] == 3 and not model.list_warnings()
 
 
@@ -152,20 +193,32 @@ def test_a_start_that_returns_its_initial_arrays_is_no_training(model, file):
     ("first", "last", "said"),
     [
         ([0.0, 1.0], [0.5, 1.0], ""),
-        ([0.0, 1.0], [np.nan, np.inf], "not finite: 2 values in the array 'w'"),
+        ([0.0, 1.0], [np.nan, np.inf], "is not saved: 2 values in the array 'w'"),
         ([-np.inf, 1.0], [-np.inf, 2.0], ""),
-        ([-np.inf, 1.0], [np.nan, 2.0], "not finite: 1 value in the array 'w'"),
-        ([0.0], [1j, np.nan], "not finite: 1 value in the array 'w'"),
+        ([-np.inf, 1.0], [np.nan, 2.0], "is not saved: 1 value in the array 'w'"),
+        ([0.0], [1j, np.nan], "is not saved: 1 value in the array 'w'"),
         ([0.0, 0.1], [0.0, np.float32(0.1)], "is the initial one"),
         ([0.0, 0.1], [0.0, 0.1001], ""),
         (["a"], ["b"], ""),
     ],
 )
-def test_a_model_that_is_not_finite_or_not_trained_has_a_warning(model, first, last, said):
+def test_a_model_that_is_not_finite_or_not_trained_is_named(model, first, last, said):
     model.note_start([make_record(frozen=[7.0], w=first)])
     model.note_aggregate(make_record(frozen=[7.0], w=last), "FedAvg")
-    if said:
-        (warning,) = model.list_warnings()
-        assert said in warning
-    else:
-        assert not [*model.list_warnings()]
+    model.note_result(make_record(frozen=[7.0], w=last))
+    if "not saved" in said:
+        with pytest.raises(ModelNotFinite, match=said):
+            model.check_finite()
+        return
+    model.check_finite()
+    assert [said in warning for warning in model.list_warnings()] == [True] * bool(said)
+
+
+def test_a_mask_may_come_with_the_first_model_of_the_nodes(model):
+    model.note_start([ArrayRecord()])
+    for weight in (1.0, 2.0):
+        model.note_aggregate(make_record(w=[-np.inf, weight]), "FedAvg")
+    model.check_finite()
+    model.note_aggregate(make_record(w=[-np.inf, np.inf]), "FedAvg")
+    with pytest.raises(ModelNotFinite, match="1 value"):
+        model.check_finite()

@@ -143,7 +143,8 @@ def test_an_app_that_pins_other_versions_runs(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("keys", "said", "unsaid"),
     [
-        ({}, "or relay, if", "at each step"),
+        ({}, "edges: relay", "at each step"),
+        ({"edge_rounds": 2}, "edges: FedAvg, 2 rounds", "relay"),
         ({"edge_mode": "strategy"}, "edges: FedAvg, 1 round", "relay"),
         ({"edge_mode": "relay"}, "edges: relay", "FedAvg"),
         ({"edge_mode": "average"}, "edges: average", "FedAvg"),

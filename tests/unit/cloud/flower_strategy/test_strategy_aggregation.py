@@ -2,12 +2,16 @@
 
 import numpy as np
 import pytest
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
 from torch import nn
 
 from hierfl.algorithms.base import Settings
 from hierfl.algorithms.hier_signsgd import HierSignSGD
-from hierfl.cloud.flower_strategy.aggregation import FlowerAggregation, try_strategy
+from hierfl.cloud.flower_strategy.aggregation import (
+    FlowerAggregation,
+    check_strategy_allows_replay,
+    try_strategy,
+)
 from hierfl.config import make_config
 from hierfl.errors import ConfigError
 from hierfl.learning.models.flat_model import FlatModel
@@ -41,6 +45,30 @@ class Curious(FedAvg):
 class Unpaired(FedAvg):
     def aggregate_train(self, server_round, replies):
         return None
+
+
+def make_private():
+    return DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1.0, 1.0, 3)
+
+
+class Delegating(FedAvg):
+    """Shows no private strategy among its attributes."""
+
+    def configure_train(self, *arguments):
+        self.parts = [make_private()]
+        return self.parts[0].configure_train(*arguments)
+
+    def aggregate_train(self, *arguments):
+        return self.parts[0].aggregate_train(*arguments)
+
+
+class Drawing(FedAvg):
+    def aggregate_train(self, *arguments):
+        return super().aggregate_train(*arguments)[0], {"drawn": np.random.normal()}
+
+
+class DrawingNoise(Drawing):
+    noise_multiplier = 1.0
 
 
 def configure(strategy, **keys):
@@ -91,6 +119,19 @@ def test_the_update_follows_the_strategys_formula(strategy, edges, change, loss)
     assert update.metrics == {"train_loss": pytest.approx(loss)}
     cloud.aggregation.check_result(cloud.state)
     assert cloud.warnings == []
+
+
+@pytest.mark.parametrize("name", ["make_private", "Delegating", "DrawingNoise", "Drawing"])
+def test_only_the_noise_of_privacy_differs_between_runs(name):
+    updates = [SmallCloud(f"{__name__}:{name}").run_round() for _ in range(2)]
+    first, second = [(update.change.tolist(), update.metrics) for update in updates]
+    assert (first == second) == (name == "Drawing")
+
+
+def test_a_run_with_secret_noise_cannot_be_replayed():
+    check_strategy_allows_replay(configure("FedMedian"))
+    with pytest.raises(ConfigError, match="cannot be replayed"):
+        check_strategy_allows_replay(configure(f"{__name__}:make_private"))
 
 
 def test_replies_have_the_unquantized_model_and_the_topologys_order():

@@ -57,7 +57,7 @@ def test_ordinary_strategies_have_no_limits():
         (Evaluating(), "does not use its aggregate_evaluate;"),
         (FedAvg(fraction_evaluate=0.5), "does not use its fraction_evaluate;"),
         (FedAvg(weighted_by_key="n"), "weighted_by_key (n)"),
-        (add_noise(FedAvg()), "no differential privacy"),
+        (add_noise(FedAvg()), "not the algorithm's drift corrections"),
         (FedMedian(), "drift corrections"),
     ],
 )

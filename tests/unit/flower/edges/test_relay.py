@@ -1,5 +1,7 @@
 """Bundles, and averaging at an edge."""
 
+from functools import wraps
+
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
@@ -59,6 +61,12 @@ def test_only_flowers_own_averaging_is_trusted():
         def aggregate_fit(self, *arguments):
             return super().aggregate_fit(*arguments)
 
+    class Disguised(newer.FedAvg):
+        @wraps(newer.FedAvg.aggregate_train)
+        def aggregate_train(self, *arguments):
+            return newer.FedMedian().aggregate_train(*arguments)
+
+    assert not needs_only_mean(Disguised())
     assert all(map(needs_only_mean, [newer.FedAvg(), newer.FedYogi(), older.FedAvgM()]))
     peeking = newer.FedAvg(train_metrics_aggr_fn=lambda contents, key: MetricRecord())
     assert not any(map(needs_only_mean, [Own(), peeking, newer.Krum(), older.FedMedian()]))
