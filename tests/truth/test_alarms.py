@@ -189,7 +189,7 @@ def test_evaluate_agrees_with_scikit_learn_on_the_output_of_predict(settings, ca
 def test_doubtful_thresholds_come_with_a_warning(caplog):
     plant = Plant()
     plant.init()
-    train("evaluate.false_alarms=0.001")
+    train("evaluate.false_alarms=0.001", "data.standardize=federation")
     rows = plant.draw_rows(500)
     assert plant.score(hierfl.load_model("run"), rows)["alarm"].mean() < 0.02
     assert "one threshold for all devices" in caplog.text
@@ -270,8 +270,9 @@ def test_a_reading_that_wanders_is_judged_against_its_recent_past(caplog):
     assert "out_of_range" not in plant.score(hierfl.load_model("run", name="pump-1"), rows)
     model = hierfl.load_model("run", name="pump-2")
     levels = pd.Series(rows[:, 1]).rolling(20, min_periods=1).median().shift().to_numpy()
-    deviations = model.alarms.recent_past.measure_deviations(rows, np.arange(ROWS) - 1)
-    assert deviations[1:, 1] == pytest.approx((rows[:, 1] - levels)[1:])
+    past = model.alarms.recent_past
+    deviations = past.measure_deviations((rows - past.offset) / past.scale, np.arange(ROWS) - 1)
+    assert (deviations * past.scale)[1:, 1] == pytest.approx((rows[:, 1] - levels)[1:])
     rows[900:, 1] += 9
     rows[800, 0] += 1000
     scores = plant.score(model, rows)
@@ -285,6 +286,32 @@ def test_a_reading_that_wanders_is_judged_against_its_recent_past(caplog):
 
 
 @pytest.mark.medium
+def test_a_reading_far_outside_the_trained_range_keeps_its_alarm():
+    plant = Plant()
+    rows = write_drifting_log(plant)[:300]
+    train()
+    model = hierfl.load_model("run", name="pump-2")
+    # The trained range is about 13 wide. The reading jumps, falls, or creeps away.
+    for shift in (100, -100, np.arange(300.0)):
+        shifted = rows.copy()
+        shifted[:, 1] += shift
+        scores = plant.score(model, shifted)
+        assert scores["alarm"][100:].all() and {*scores["column"][100:]} == {plant.names[1]}
+    shifted = rows.copy()
+    shifted[:100, 1] += 100
+    assert plant.score(model, shifted)["alarm"][102:112].mean() < 0.5, "it ends with the fault"
+    rows[:, 1] += 30
+    assert plant.score(model, rows)["alarm"][30:].mean() < 0.1
+
+    # A model that stores no limit follows a reading anywhere.
+    description = json.loads((model.folder / "model.json").read_text())
+    del description["anomaly_scorer"]["recent_past"]["max_drift"]
+    (model.folder / "model.json").write_text(json.dumps(description))
+    rows[:, 1] += 100
+    assert plant.score(hierfl.load_model(model.folder), rows)["alarm"][30:].mean() < 0.1
+
+
+@pytest.mark.medium
 @pytest.mark.parametrize("is_exported", [False, slow(True)])
 def test_followed_readings_get_the_same_scores_however_they_arrive(
     is_exported, capsys, monkeypatch
@@ -292,6 +319,7 @@ def test_followed_readings_get_the_same_scores_however_they_arrive(
     plant = Plant()
     rows = write_drifting_log(plant)[:150]
     rows[[70, 100], 0] = np.nan
+    rows[110:, 1] += 100
     train()
     model = hierfl.load_model("run", name="pump-2")
     expected = pytest.approx(plant.score(model, rows)["mse"], rel=1e-3, nan_ok=True)

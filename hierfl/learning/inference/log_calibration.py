@@ -10,7 +10,7 @@ import torch
 from hierfl.datastats.wild_values import find_wild_samples
 from hierfl.learning.inference.alarms import choose_threshold
 from hierfl.learning.inference.anomaly_scorer import MAX_CORRELATED_FEATURES, AnomalyScorer
-from hierfl.learning.inference.recent_past import RecentPast, find_wandering_columns
+from hierfl.learning.inference.recent_past import MAX_DRIFT, RecentPast, find_wandering_columns
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.training.evaluation import choose_modest_batch_size
 from hierfl.learning.training.sample_log import SampleLog, find_latest
@@ -53,7 +53,7 @@ class LogCalibrator:
         low, centre, high = np.quantile(values, [0, 0.5, 1], axis=0)
         followed = np.flatnonzero(wanders)
         past = RecentPast(
-            rows, followed, offset, scale, low, centre, high, ones, zeros, np.eye(width)
+            rows, followed, offset, scale, low, centre, high, ones, zeros, np.eye(width), MAX_DRIFT
         )
         spread = _drop_wild(past.measure_deviations(values, log.previous)).std(0)
         return replace(past, spread=np.where(spread > 0, spread, 1.0))

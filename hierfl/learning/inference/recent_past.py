@@ -20,6 +20,13 @@ RANGE_COLUMN = "out_of_range"
 RANGE_MARGIN = 0.1
 """A reading has left its trained range if it is outside by this share of the width."""
 
+MAX_DRIFT = 5.0
+"""How far a reading may drift out of its trained range without an alarm, in widths of that range.
+
+A steady drift covers one width in the time that the training log spans. In the training logs of
+`benchmarks.real_data`, normal readings leave the range of a log's quarter by up to 4.4 widths.
+"""
+
 WANDERING_LAG = 10
 MIN_AUTOCORRELATION = 0.3
 AVERAGED_ROWS = 3
@@ -44,6 +51,8 @@ class RecentPast:
         spread: the usual size of `measure_deviations`, > 0.
         mean: the mean of `average_deviations`.
         whitening: W with W Wᵀ = the inverse covariance of `average_deviations`, [f, f].
+        max_drift: a reading that is outside its trained range by more than this many widths is
+            compared with that range, and not with its recent level; None: there is no limit.
     """
 
     rows: int
@@ -56,6 +65,7 @@ class RecentPast:
     spread: Array
     mean: Array
     whitening: Array
+    max_drift: float | None = None
 
     @classmethod
     def from_run_info(cls, run_info: Mapping[str, Any]) -> RecentPast | None:
@@ -63,8 +73,12 @@ class RecentPast:
         try:
             if not (stored := (run_info.get("anomaly_scorer") or {}).get(RECENT_PAST_KEY)):
                 return None
-            arrays = {name: np.array(values) for name, values in stored.items() if name != "rows"}
-            return cls(int(stored["rows"]), **arrays)
+            fields = {**stored}
+            rows = int(fields.pop("rows"))
+            if (max_drift := fields.pop("max_drift", None)) is not None:
+                max_drift = float(max_drift)
+            arrays = {name: np.array(values) for name, values in fields.items()}
+            return cls(rows, **arrays, max_drift=max_drift)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise ConfigError("MODEL", f"model.json is damaged: anomaly_scorer: {error}") from None
 
@@ -85,19 +99,29 @@ class RecentPast:
     def measure_deviations(self, values: Array, previous: Array) -> Array:
         """Return scaled rows [n, f] minus their recent level or, if not followed, their centre."""
         wandering = values[:, self.followed]
+        # The median would follow a lasting fault too, and so end its alarm. A reading that is far
+        # outside its range therefore has no past, and is not in the past of later readings.
+        is_far = np.zeros(wandering.shape, bool)
+        if self.max_drift is not None:
+            is_far = self._measure_drift(values) > self.max_drift
         # Without a past, any trained level is possible.
         levels = wandering.clip(self.low[self.followed], self.high[self.followed])
         for chosen in _split_into_chunks(np.flatnonzero(previous >= 0)):
             past = _trace_back(chosen, previous, self.rows)[:, 1:]
-            ordered = np.sort(np.where(past[..., None] < 0, np.inf, wandering[past]), 1)
-            counts = (past >= 0).sum(1)
-            row_indices = np.arange(len(chosen))
-            levels[chosen] = (
-                ordered[row_indices, (counts - 1) // 2] + ordered[row_indices, counts // 2]
-            ) / 2
+            is_known = (past[..., None] >= 0) & ~is_far[past] & ~is_far[chosen, None]
+            ordered = np.sort(np.where(is_known, wandering[past], np.inf), 1)
+            counts = is_known.sum(1)
+            middle = np.stack([(counts - 1) // 2, counts // 2], 1)
+            medians = np.take_along_axis(ordered, middle, 1).mean(1)
+            levels[chosen] = np.where(counts > 0, medians, levels[chosen])
         deviations: Array = values - self.centre
         deviations[:, self.followed] = wandering - levels
         return deviations
+
+    def _measure_drift(self, values: Array) -> Array:
+        """Return by how many widths the followed readings are outside their ranges, [n, k]."""
+        outside = np.maximum(self.low - values, values - self.high)[:, self.followed]
+        return np.asarray(outside / (self.high - self.low)[self.followed])
 
     def average_deviations(self, deviations: Array, previous: Array) -> Array:
         """Return the mean of the latest rows, [n, f], which shows a small shift despite noise.
@@ -135,8 +159,7 @@ class RecentPast:
         deviations = self.measure_deviations(values, previous)
         single = score_array((deviations + self.centre) * self.scale + self.offset)
         distances, worst = self.score_averages(self.average_deviations(deviations, previous))
-        outside = np.maximum(self.low - values, values - self.high)[:, self.followed]
-        outside /= (self.high - self.low)[self.followed]
+        outside = self._measure_drift(values)
         labels = np.array(names, object)
         farthest = labels[self.followed[outside.argmax(1)]]
         return {
