@@ -49,7 +49,7 @@ def adapt(
     from hierfl.runs.model_choice import choose_model
 
     choice = choose_model(find_common_model(model), best=True)
-    saved = load_chosen_model(choice, needs_scaling=False)
+    saved = load_chosen_model(choice)
     print_model_notes(choice, asked_for_best=False, has_name_option=False)
     config = resolve_config(make_new_device_config(saved.config, data, sets))
     trainer = make_new_device_trainer(saved, config, data)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from hierfl.runs.model_choice import ModelChoice
 
 BestOption = Annotated[
-    bool, typer.Option("--best", help="Use the run's best model, which evaluate.keep_best saves.")
+    bool, typer.Option("--best", help="Use the run's best model (evaluate.keep_best): the default.")
 ]
 LastOption = Annotated[bool, typer.Option("--last", help="Use the model of the run's last round.")]
 DeviceNameOption = Annotated[
@@ -32,9 +32,9 @@ DeviceNameOption = Annotated[
 
 
 def choose_model_by_options(
-    folder: Path, best: bool, last: bool, default_is_best: bool, name: str | None = None
+    folder: Path, best: bool, last: bool, name: str | None = None
 ) -> ModelChoice:
-    """Return the model that `--best`, `--last`, `--name` or the command's default selects.
+    """Return the model that `--best`, `--last` and `--name` select; by default, the best one.
 
     Raises:
         ConfigError: if both `best` and `last` are given, or if the folder has no such model.
@@ -46,7 +46,7 @@ def choose_model_by_options(
         raise ConfigError("--best", "cannot be combined with --last", "Give one of them.")
     if name is not None:
         return choose_device_model(folder, name, best=not last)
-    return choose_model(folder, not last if best or last or default_is_best else None)
+    return choose_model(folder, best=not last)
 
 
 def print_model_notes(

@@ -230,7 +230,7 @@ def predict(
 
     check_files_exist(files)
     check_output_is_not_input(out, files)
-    choose = partial(choose_model_by_options, model, best, last, default_is_best=True, name=name)
+    choose = partial(choose_model_by_options, model, best, last, name=name)
     choice = choose()
     if not choice.is_run and onnx_model.can_use_onnx(choice.folder) and are_table_files(files):
         load_onnx = ModelWatcher(
@@ -308,7 +308,7 @@ def evaluate(
 ) -> None:
     """Evaluate the model of a run on data, and write its output for each sample.
 
-    The last model is used, unless --best or --name is given or the run has evaluate.prefer_best.
+    Of a run, the best model is used if evaluate.keep_best has saved one.
 
     Example: hierfl evaluate runs/garden --data new.csv --out scores.csv
     """
@@ -317,7 +317,7 @@ def evaluate(
     from hierfl.learning.inference.evaluate_files import evaluate_saved_model
     from hierfl.learning.inference.saved_model import load_chosen_model
 
-    choice = choose_model_by_options(run, best, last, default_is_best=False, name=name)
+    choice = choose_model_by_options(run, best, last, name=name)
     saved = load_chosen_model(choice)
     metrics = evaluate_saved_model(saved, data, out)
     metrics = {**metrics, **evaluate_alarms(saved, data, label)} | metrics  # a task's own stay
@@ -344,7 +344,7 @@ def export(
     standardize: Annotated[
         bool,
         typer.Option(
-            "--standardize", help="Let model.onnx take raw inputs, and standardize them itself."
+            "--standardize", help="Let model.onnx standardize its inputs itself: the default."
         ),
     ] = False,
     with_encoder: Annotated[
@@ -359,21 +359,26 @@ def export(
 ) -> None:
     """Write the model of a run in a format for other programs.
 
-    By default, a folder gets the best model (evaluate.keep_best), and a file the last one,
-    unless the run has evaluate.prefer_best.
+    Of a run, the best model is used if evaluate.keep_best has saved one.
+    An .onnx file takes raw readings, and answers in the units of the data.
 
     Example: hierfl export runs/garden --out garden.onnx
     """
     configure_torch()
-    from hierfl.learning.inference.export import export_model, is_folder_name
+    from hierfl.learning.inference.export import export_model
     from hierfl.learning.inference.saved_model import load_chosen_model
     from hierfl.runs.privacy_records import read_model_records
 
-    choice = choose_model_by_options(
-        run, best, last, default_is_best=is_folder_name(out), name=name
-    )
+    choice = choose_model_by_options(run, best, last, name=name)
+    if standardize and out.suffix != ".onnx":
+        raise ConfigError(
+            "--standardize",
+            "applies only to an .onnx file",
+            "With a model folder, `hierfl predict` standardizes the inputs itself. A .pt file "
+            "contains only the weights.",
+        )
     saved = load_chosen_model(choice)
-    description = export_model(saved, out, standardize, with_encoder)
+    description = export_model(saved, out, with_encoder)
     print(f"model: {out}")
     if name is not None and read_model_records(run):
         print(f"warning: epsilon does not cover the alarms or the adapted model of {name}")

@@ -66,7 +66,7 @@ class Evaluate(ConfigSection):
         patience: the run stops after this number of evaluations without an improvement of the
             metric.
         keep_best: saves the best model as best.safetensors.
-        prefer_best: with `keep_best`, all commands take the best model by default. A run that
+        prefer_best: with `keep_best`, `start_from` takes the best model too. A run that
             cannot evaluate is then allowed, and keeps only its last model.
         false_alarms: for `reconstruction`, the share of normal samples that may raise the alarm,
             such as 0.01. Each device then sets its own threshold; null: the threshold is the error

@@ -5,6 +5,7 @@ import torch
 from torch import nn
 
 from hierfl import load_model, run
+from hierfl.errors import ConfigError
 from hierfl.learning.inference.export import export_model
 from tests.federation.offset_sensors import OFFSETS, write_offset_sensors
 from tests.support.suite.expected_warnings import (
@@ -30,16 +31,30 @@ def check_predictions(folder):
 
 
 @pytest.mark.slow  # exports an ONNX graph
-def test_device_models_have_their_scaling_and_others_warn(topology, tmp_path, caplog):
+def test_device_models_have_their_scaling_and_others_ask_for_it(topology, tmp_path):
     folder = tmp_path / "run"
     run(topology, out=folder, progress=False)
     check_predictions(folder)
     export_model(load_model(folder / "checkpoints" / "b.model"), tmp_path / "own")
-    load_model(tmp_path / "own")
-    assert "data.standardize: device" not in caplog.text
+    assert [*load_model(tmp_path / "own").predict({"level": [29, 31]})] == ["down", "up"]
     export_model(load_model(folder), tmp_path / "pooled")
-    load_model(tmp_path / "pooled")
-    assert caplog.text.count("data.standardize: device") == 2
+    assert not (tmp_path / "pooled" / "scores.onnx").exists()
+    for pooled in map(load_model, (folder, tmp_path / "pooled")):
+        with pytest.raises(ConfigError, match="cannot scale new readings"):
+            pooled.predict({"level": [29]})
+        for file in ("model.pt", "model.onnx"):
+            with pytest.raises(ConfigError, match="cannot scale new readings"):
+                export_model(pooled, tmp_path / file)
+
+
+@pytest.mark.medium
+def test_the_scaling_of_a_single_device_is_the_common_one(topology, tmp_path):
+    topology["edges"] = [{"name": "east", "devices": ["b"]}]
+    run(topology, out=tmp_path / "run", progress=False)
+    rows = {"level": [29.9, 30.1]}
+    common = load_model(tmp_path / "run").scores(rows)["probability"]
+    own = load_model(tmp_path / "run", name="b").scores(rows)["probability"]
+    assert common == pytest.approx(own, rel=1e-4)
 
 
 @pytest.mark.slow

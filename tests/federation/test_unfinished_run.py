@@ -56,7 +56,7 @@ def test_its_model_is_that_of_a_run_with_fewer_rounds(unfinished, tmp_path, capl
     assert f"after round {round_} (the run is not finished)" in caplog.text
     assert saved.flat().weights.tobytes() == load_model(tmp_path / "short").flat().weights.tobytes()
     assert not [*(tmp_path / "short").glob("latest.*")], "a finished run has its final model alone"
-    export_model(saved, tmp_path / "exported", False, False)
+    export_model(saved, tmp_path / "exported")
     assert json.loads((tmp_path / "exported" / "model.json").read_text())["round"] == round_
 
 

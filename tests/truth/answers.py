@@ -134,11 +134,9 @@ class ExportedModel:
         """Return the answers for the new samples from an .onnx file, [k]."""
         import onnxruntime
 
-        # Raw readings such as timestamps do not fit into a graph's float32 input.
-        options = ["--standardize"] if self._problem.has_pictures else []
-        session = onnxruntime.InferenceSession(self.export("m.onnx", *options))
+        session = onnxruntime.InferenceSession(self.export("m.onnx"))
         inputs = self._arrange_inputs()
-        given = [inputs if options else self._standardize(inputs)]
+        given = [inputs]
         if self._problem.has_sounds:  # the graph computes the features
             given = [tones.make_waveforms(self._problem.logs[NEW].values)]
         if self._problem.has_encoder:  # the graph takes what the encoder's function prepares
@@ -152,7 +150,12 @@ class ExportedModel:
             port.name: values.astype(types[port.type])
             for port, values in zip(session.get_inputs(), given, strict=True)
         }
-        return self._convert_to_answers(self._standardize(inputs), session.run(None, feed)[0])
+        outputs = session.run(None, feed)[0]
+        if self._problem.task == "regression":
+            return outputs.reshape(len(outputs), -1)[:, 0]
+        if self._problem.task == "reconstruction":
+            outputs = self._standardize(outputs.reshape(inputs.shape))
+        return self._convert_to_answers(self._standardize(inputs), outputs)
 
     def _arrange_inputs(self) -> np.ndarray:
         """Return the new samples in the model's order of columns and shape, not standardized."""

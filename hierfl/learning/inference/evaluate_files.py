@@ -26,6 +26,7 @@ from hierfl.learning.data.types import Data, TargetKind
 from hierfl.learning.inference.alarms import add_alarms
 from hierfl.learning.inference.predict_tables import CsvScorer
 from hierfl.learning.inference.saved_model import SavedModel
+from hierfl.learning.inference.scaling_check import require_device_scaling
 from hierfl.learning.inference.scores_file import check_output_is_not_input, open_scores_file
 from hierfl.learning.runtime.dataset_sources import (
     BUILTIN_DATASET_FACTS,
@@ -128,6 +129,7 @@ def load_samples_from_path(
     """
     if not path.exists():
         raise ConfigError("--data", f"{path} does not exist")
+    require_device_scaling(run.folder, run.config)
     config, targets = override_data_path(run, path, targets)
     run.task.config = config
     with guard_user_code(run.config.task):

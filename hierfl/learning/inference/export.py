@@ -7,7 +7,7 @@ import logging
 import shutil
 import warnings
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -23,11 +23,18 @@ from hierfl.learning.data.preprocessing import fill_with_mean
 from hierfl.learning.data.samples import Batch
 from hierfl.learning.inference.export_description import (
     ExportDescription,
-    describe_exported_file,
+    describe_exported_graph,
+    describe_exported_weights,
     describe_scores_graph,
 )
 from hierfl.learning.inference.onnx_model import ONNX_SCORES_FILE
+from hierfl.learning.inference.output_units import (
+    UnstandardizingModel,
+    find_output_scale,
+    needs_float64,
+)
 from hierfl.learning.inference.saved_model import SavedModel
+from hierfl.learning.inference.scaling_check import lacks_device_scaling, require_device_scaling
 from hierfl.learning.models.class_guard import GuardedClassifier
 from hierfl.learning.models.encoder import ModelWithEncoder, load_encoder
 from hierfl.learning.models.network_files import fetch_network_folder, list_network_files
@@ -38,11 +45,7 @@ from hierfl.learning.training.tasks import Reconstruction, add_placeholder_targe
 from hierfl.redaction import hide_value_secrets
 from hierfl.runs.coverage import COVERAGE_KEY
 from hierfl.runs.descent import DESCENT_KEY
-from hierfl.runs.device_scaling import (
-    NO_THRESHOLD_WARNING,
-    POOLED_SCALING_KEY,
-    lacks_device_scaling,
-)
+from hierfl.runs.device_scaling import NO_THRESHOLD_WARNING, POOLED_SCALING_KEY
 from hierfl.runs.metric_keys import get_column_name
 from hierfl.runs.model_folder import (
     read_run_info,
@@ -62,7 +65,6 @@ EXPORT_SUFFIXES = (".pt", ".onnx")
 ONNX_EXPORT_PACKAGES = ("onnx", "onnxscript")
 """The packages that PyTorch needs for an export to ONNX."""
 
-
 PRIVATE_RUN_INFO_KEYS = ("round", "metrics", "model_sha256")
 """All that an export with records of epsilon takes of `RUN_INFO_KEYS`."""
 
@@ -73,15 +75,16 @@ def is_folder_name(path: Path) -> bool:
 
 
 def export_model(
-    run: SavedModel, destination: Path, standardizes: bool = False, with_encoder: bool = False
+    run: SavedModel, destination: Path, with_encoder: bool = False
 ) -> ExportDescription | None:
     """Write a run's model as a folder, as .pt (a state_dict for `torch.load`) or .onnx (a graph).
+
+    A graph takes raw inputs, and answers in the units of the data. A state_dict must fit the
+    model's own class, so its scaling is written beside it, to NAME.pt.json.
 
     Args:
         run: the run's model.
         destination: the new folder or file.
-        standardizes: whether a graph takes inputs as they are in the data; see `SavedModel.model`.
-            With `data.encoder`, and for sound, it always does.
         with_encoder: whether a folder gets the files of `data.encoder`.
 
     Returns:
@@ -96,44 +99,41 @@ def export_model(
             f"{destination} should end in {' or '.join(EXPORT_SUFFIXES)}, "
             "or be a new folder without a file extension",
         )
-    if standardizes and destination.suffix != ".onnx":
-        raise ConfigError(
-            "--standardize",
-            "applies only to an .onnx file",
-            "With a model folder, `hierfl predict` standardizes the inputs itself. A .pt file "
-            "contains only the weights.",
-        )
     if with_encoder and (run.config.data.encoder is None or destination.suffix == ".pt"):
         raise ConfigError(
             "--with-encoder", "applies only if a model with data.encoder is exported to a folder"
         )
     refuse_existing_model(destination, is_folder_name(destination))
-    needs_scaling = destination.suffix == ".onnx" and (
-        run.facts.encoding is not None or run.config.data.dataset.sound is not None
-    )
-    module = run.model(standardizes or needs_scaling)
     try:
         if is_folder_name(destination):
-            _export_folder(run, module, destination, with_encoder)
+            _export_folder(run, run.model(), destination, with_encoder)
             return None
+        require_device_scaling(run.folder, run.config)
         if run.config.evaluate.false_alarms or read_run_info(run.folder).get("anomaly_scorer"):
             log.warning("this file has the autoencoder alone; for alarms, export to a folder")
-        description = describe_exported_file(run, module, standardizes)
         if destination.suffix == ".pt":
-            if isinstance(module, GuardedClassifier):
-                log.warning(
-                    "this model guards rare classes with a second network, and a state_dict holds "
-                    "one: the file has the common model, which knows all classes. For the adapted "
-                    "one, export to a folder or an .onnx file"
-                )
-                module = module.common
-            # Opened here, because torch.save raises RuntimeError, not OSError, for a bad path.
-            with destination.open("wb") as file:
-                torch.save(module.state_dict(), file)
-        else:
-            _export_onnx(run, module, destination, standardizes, description)
+            return _export_weights(run, destination)
+        return _export_onnx(run, destination)
     except OSError as error:
         raise ConfigError("--out", f"cannot write {destination}: {error.strerror}") from error
+
+
+def _export_weights(run: SavedModel, destination: Path) -> ExportDescription:
+    """Write a state_dict, and its description beside it."""
+    module = run.model()
+    if isinstance(module, GuardedClassifier):
+        raise ConfigError(
+            "--out",
+            f"{run.folder} guards rare classes with a second network, but a .pt file holds one",
+            "Export to a folder or an .onnx file. For the common network alone, export "
+            f"{run.folder / COMMON_MODEL_FOLDER}.",
+        )
+    description = describe_exported_weights(run)
+    # Opened here, because torch.save raises RuntimeError, not OSError, for a bad path.
+    with destination.open("wb") as file:
+        torch.save(module.state_dict(), file)
+    text = json.dumps(asdict(description), ensure_ascii=False, indent=1)
+    destination.with_suffix(".pt.json").write_text(text + "\n", encoding="utf-8")
     return description
 
 
@@ -157,9 +157,13 @@ def _export_folder(
     if records := _read_covering_records(run):
         run = replace(run, omits_alarms=True)
         run_info = _restrict_run_info(run, run_info)
+    # Such a folder serves `hierfl adapt` and `start_from`, but gives no answers itself.
+    if lacks_scaling := lacks_device_scaling(run.folder, run.config):
+        run = replace(run, omits_alarms=True)
+        log.warning("the export cannot predict without a device's scaling: add --name DEVICE")
     run_info |= run.alarms.to_run_info()
-    if lacks_device_scaling(run.folder, run.config):
-        run_info[POOLED_SCALING_KEY] = True
+    if run.config.data.standardize == "device":
+        run_info[POOLED_SCALING_KEY] = lacks_scaling
     run_info |= serialize_records(records)
     config, files = _bundle_encoder_files(run) if with_encoder else (run.config, {})
     config, lines = choose_exported_files(config, run.folder)
@@ -173,7 +177,7 @@ def _export_folder(
     for path, file in files.items():
         (destination / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(file, destination / path)
-    if not run.facts.columns or run.facts.encoding:
+    if not run.facts.columns or run.facts.encoding or lacks_scaling:
         return
     if missing := [package for package in ONNX_EXPORT_PACKAGES if find_spec(package) is None]:
         log.warning("the exported model will need PyTorch, because %s is not installed", missing[0])
@@ -181,9 +185,12 @@ def _export_folder(
     rows = torch.zeros(2, *(run.facts.shape or ()), dtype=torch.float64)
     graph = _TaskScoresModule(run, module)
     score_names = [*run.task.scores(module, graph.prepare_batch(rows))]
+    input_name = "rows"
+    if run.alarms.recent_past:  # a program that passes raw rows must fail, not raise false alarms
+        input_name = "rows_without_recent_levels"
     _write_onnx_graph(
         graph,
-        {"rows": rows},
+        {input_name: rows},
         destination / ONNX_SCORES_FILE,
         score_names,
         describe_scores_graph(run, score_names),
@@ -272,33 +279,40 @@ class _TaskScoresModule(nn.Module):
         return tuple(self._score(self.module, self.prepare_batch(rows)).values())
 
 
-def _export_onnx(
-    run: SavedModel,
-    module: nn.Module,
-    destination: Path,
-    standardizes: bool,
-    description: ExportDescription,
-) -> None:
+def _export_onnx(run: SavedModel, destination: Path) -> ExportDescription:
+    """Write a graph from raw inputs to outputs in the units of the data."""
     for package in ONNX_EXPORT_PACKAGES:
         if find_spec(package) is None:
             raise HierflError(f"{package} is not installed", format_pip_command("hierfl[onnx]"))
+    module = run.model(standardizes=True)
+    description = describe_exported_graph(run, module)
+    dynamic_axes: Mapping[str, Mapping[int, str]] = {}
     if isinstance(module, ModelWithEncoder):
-        _write_onnx_graph(
-            module, module.example_inputs, destination, ["output"], description, module.dynamic_axes
-        )
-        return
-    if isinstance(module, WaveformModel):
-        waveforms = {"input": torch.zeros(2, module.samples)}
-        _write_onnx_graph(module, waveforms, destination, ["output"], description)
-        return
-    form = run.task.form(run.facts)
-    if form.shape is None:
+        example = module.example_inputs
+        dynamic_axes = module.dynamic_axes
+    elif isinstance(module, WaveformModel):
+        example = {"input": torch.zeros(2, module.samples)}
+    elif (shape := run.task.form(run.facts).shape) is not None:
+        example = {"input": torch.zeros(2, *shape, dtype=_choose_input_dtype(run))}
+    else:
         raise ConfigError("--out", "an input of this model is not a single tensor")
-    dtype = torch.int64 if run.facts.input_kind == "tokens" else torch.float32
-    if standardizes and run.standard is not None:
-        dtype = getattr(torch, run.facts.dtype)
-    example = {"input": torch.zeros(2, *form.shape, dtype=dtype)}
-    _write_onnx_graph(module, example, destination, ["output"], description)
+    if find_output_scale(run) is not None:
+        module = UnstandardizingModel(module, run).eval()
+    _write_onnx_graph(module, example, destination, ["output"], description, dynamic_axes)
+    return description
+
+
+def _choose_input_dtype(run: SavedModel) -> torch.dtype:
+    """Return the type of a graph's raw inputs."""
+    if run.facts.input_kind == "tokens":
+        return torch.int64
+    if (standard := run.standard) is None:
+        return torch.float32
+    # The standardization of int64 branches on the mean, which PyTorch cannot export.
+    if needs_float64(standard.mean, standard.std) or run.facts.dtype == "int64":
+        return torch.float64
+    dtype: torch.dtype = getattr(torch, run.facts.dtype)
+    return dtype
 
 
 def _write_onnx_graph(
@@ -321,6 +335,7 @@ def _write_onnx_graph(
     """
     sizes = tuple({0: "batch", **dynamic_axes.get(name, {})} for name in example)
     inputs = tuple(example.values())
+    has_variadic_inputs = isinstance(module, ModelWithEncoder | UnstandardizingModel)
     try:
         with warnings.catch_warnings():  # of PyTorch's own code
             warnings.simplefilter("ignore")
@@ -329,7 +344,7 @@ def _write_onnx_graph(
                 inputs,
                 input_names=[*example],
                 output_names=outputs,
-                dynamic_shapes=(sizes,) if isinstance(module, ModelWithEncoder) else sizes,
+                dynamic_shapes=(sizes,) if has_variadic_inputs else sizes,
                 dynamo=True,
                 verbose=False,
             )

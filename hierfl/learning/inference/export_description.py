@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import json
-import logging
 import math
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from pathlib import Path
 
-import numpy as np
 import torch
 
 from hierfl.config.types import get_spec_name
 from hierfl.file_names import RunFiles
+from hierfl.learning.inference.output_units import find_output_scale
 from hierfl.learning.inference.saved_model import SavedModel
 from hierfl.learning.inference.target_names import list_prediction_columns, list_target_names
 from hierfl.learning.models.encoder import ModelWithEncoder
@@ -30,13 +28,8 @@ from hierfl.learning.training.tasks import (
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.model_choice import ModelChoice
 
-log = logging.getLogger(__name__)
-
 MAX_PRINTED_MEANS = 64
 """The means of more features without names are not printed."""
-
-MAX_FLOAT32_ERROR = 0.01
-"""The rounding error of a raw input, in standard deviations, above which `export` warns."""
 
 
 @dataclass(frozen=True)
@@ -51,6 +44,8 @@ class TensorDescription:
         mean: the mean of each feature or channel, in the unit of the data; empty if the tensor is
             in that unit itself. The tensor holds (value - mean) / std.
         std: the standard deviation of each feature or channel, never 0; empty if `mean` is empty.
+        error_std: for a reconstruction in the unit of the data, what the error of each feature or
+            channel is divided by for the metric `mse`; otherwise empty.
     """
 
     text: str
@@ -58,6 +53,7 @@ class TensorDescription:
     names: Sequence[str] = ()
     mean: Sequence[float] = ()
     std: Sequence[float] = ()
+    error_std: Sequence[float] = ()
 
     def format_lines(self) -> list[str]:
         """Return printable lines: `text`, each named value's position and scaling, the shape."""
@@ -108,26 +104,24 @@ class ExportDescription:
         }
 
 
-def describe_exported_file(
-    run: SavedModel, module: torch.nn.Module, standardizes: bool
-) -> ExportDescription:
-    """Describe a .pt or .onnx file.
+def describe_exported_weights(run: SavedModel) -> ExportDescription:
+    """Describe a .pt file, whose network converts neither its inputs nor its outputs."""
+    inputs = _describe_model_inputs(run, standardizes=False)
+    outputs = _describe_outputs(run, converts=False)
+    return ExportDescription(_name_model(run), run.config.task, inputs, outputs)
 
-    Args:
-        run: the run's model.
-        module: the exported module.
-        standardizes: whether the module takes inputs as they are in the data.
-    """
+
+def describe_exported_graph(run: SavedModel, module: torch.nn.Module) -> ExportDescription:
+    """Describe an .onnx file; `module` is the result of `run.model(standardizes=True)`."""
     if isinstance(module, ModelWithEncoder):
         inputs = _describe_encoder_inputs(run, module)
     elif isinstance(module, WaveformModel):
         text = f"its inputs are sounds from -1 to 1, one channel of {module.rate} samples a second"
         inputs = TensorDescription(text, (module.samples,))
     else:
-        inputs = _describe_model_inputs(run, standardizes)
-        if standardizes:
-            _warn_of_rounded_columns(run)
-    return ExportDescription(_name_model(run), run.config.task, inputs, _describe_outputs(run))
+        inputs = _describe_model_inputs(run, standardizes=True)
+    outputs = _describe_outputs(run, converts=find_output_scale(run) is not None)
+    return ExportDescription(_name_model(run), run.config.task, inputs, outputs)
 
 
 def describe_scores_graph(run: SavedModel, score_names: Sequence[str]) -> ExportDescription:
@@ -147,27 +141,6 @@ def describe_scores_graph(run: SavedModel, score_names: Sequence[str]) -> Export
     inputs = _describe_model_inputs(run, standardizes=True)
     outputs = TensorDescription(text, (), names)
     return ExportDescription(_name_model(run), run.config.task, inputs, outputs)
-
-
-def describe_inputs(run: SavedModel, destination: Path) -> str:
-    """Return how to prepare the inputs of a file that was exported without `--standardize`."""
-    has_encoder = destination.suffix == ".onnx" and run.facts.encoding is not None
-    description = describe_exported_file(run, run.model(has_encoder), has_encoder)
-    return "\n".join(description.inputs.format_lines())
-
-
-def _warn_of_rounded_columns(run: SavedModel) -> None:
-    """Warn of columns, such as timestamps, whose raw values float32 cannot tell apart."""
-    if (standard := run.standard) is None or run.facts.dtype != "float32":
-        return
-    columns = zip(run.facts.columns, _to_list(standard.mean), _to_list(standard.std), strict=False)
-    for name, mean, std in columns:
-        if np.spacing(np.float32(abs(mean))) / 2 > MAX_FLOAT32_ERROR * std:
-            log.warning(
-                "the graph's float32 input may round the raw values of %r noticeably: export "
-                "without --standardize, and standardize in float64",
-                name,
-            )
 
 
 def _name_model(run: SavedModel) -> str:
@@ -232,12 +205,13 @@ def _describe_preparation(run: SavedModel) -> str:
     return text
 
 
-def _describe_outputs(run: SavedModel) -> TensorDescription:
+def _describe_outputs(run: SavedModel, converts: bool) -> TensorDescription:
+    """Describe the outputs; `converts` says whether the file undoes their standardization."""
     facts = run.facts
     if _has_scores_of(run, Regression):
-        return _describe_regression_outputs(run)
+        return _describe_regression_outputs(run, converts)
     if _has_scores_of(run, Reconstruction):
-        return _describe_reconstruction_outputs(run)
+        return _describe_reconstruction_outputs(run, converts)
     logits = "its outputs are logits (softmax gives probabilities)"
     traits = run.task.model_traits
     if traits.activation == "softmax":
@@ -257,12 +231,15 @@ def _describe_outputs(run: SavedModel) -> TensorDescription:
             shape = (*shape[:-1], traits.output_shape[-1])
         return TensorDescription(f"{logits} of the token that follows each position", shape)
     else:
-        return TensorDescription(f"its outputs are those that the task {run.config.task} trains")
+        text = f"its outputs are those that the task {run.config.task} trains"
+        if converts:
+            text += ", in the units of the data"
+        return TensorDescription(text)
     shape = traits.output_shape or run.task.form(facts).outputs
     return TensorDescription(f"{text}, in this order", shape, _list_class_names(run))
 
 
-def _describe_regression_outputs(run: SavedModel) -> TensorDescription:
+def _describe_regression_outputs(run: SavedModel, converts: bool) -> TensorDescription:
     assert isinstance(run.task, Regression)
     names = list_target_names(run.config, run.facts) or list_prediction_columns(run.facts)
     subject = "the targets"
@@ -270,17 +247,20 @@ def _describe_regression_outputs(run: SavedModel) -> TensorDescription:
         subject += " of the next row" if horizon == 1 else f" {horizon} rows later"
     mean, std = map(_to_list, run.task.target_scale)
     # The shape is left open: a user's model may return [n] or [n, 1] for a single target.
-    if not any(mean) and all(value == 1 for value in std):
+    if converts or (not any(mean) and all(value == 1 for value in std)):
         return TensorDescription(f"its outputs are {subject}, in their units", names=names)
     text = f"its outputs are standardized: output * std + mean gives {subject}, in their units"
     return TensorDescription(text, None, names, mean, std)
 
 
-def _describe_reconstruction_outputs(run: SavedModel) -> TensorDescription:
+def _describe_reconstruction_outputs(run: SavedModel, converts: bool) -> TensorDescription:
     subject = "inputs" if run.config.data.dataset.sound is None else "log-mel features"
     text = f"its outputs are the reconstructed {subject}"
     if (standard := run.standard) is None:
         return TensorDescription(f"{text}, in their units", names=run.facts.columns)
+    if converts:
+        text += ", in their units"
+        return TensorDescription(text, names=run.facts.columns, error_std=_to_list(standard.std))
     text += ", standardized: output * std + mean gives them in their units"
     return TensorDescription(
         text, None, run.facts.columns, _to_list(standard.mean), _to_list(standard.std)

@@ -13,6 +13,7 @@ from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.learning.data.preprocessing import InputStandardizer, PreparedSamples
 from hierfl.learning.inference.alarm_calibration import calibrate_device
+from hierfl.learning.inference.scaling_check import has_common_scaling
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.weights_file import to_safetensors
 from hierfl.learning.training.node_data import load_node_data, require_facts, uses_builtin_dataset
@@ -101,7 +102,10 @@ def save_edge_model(
     model = build_flat_model(config, task, run_facts)
     model.use(weights)
     model.set_buffers(buffers)
-    _write_node_model(folder, config, model, task.facts, rounds, make_descent_entry(descent))
+    details: dict[str, object] = {**make_descent_entry(descent)}
+    if config.scales_per_device:
+        details[POOLED_SCALING_KEY] = not has_common_scaling(config)
+    _write_node_model(folder, config, model, task.facts, rounds, details)
 
 
 def _write_node_model(

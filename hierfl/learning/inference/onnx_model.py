@@ -16,8 +16,8 @@ import numpy as np
 from hierfl.learning.inference.base_predictor import BasePredictor, SampleScores
 from hierfl.learning.inference.input_checker import InputChecker
 from hierfl.learning.inference.recent_past import RecentPast
+from hierfl.learning.inference.scaling_check import require_device_scaling
 from hierfl.numerics.buffers import Array
-from hierfl.runs.device_scaling import warn_of_missing_scaling
 from hierfl.runs.model_folder import read_model_folder, read_run_info
 
 log = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ class OnnxPredictor(BasePredictor):
         output_names: the names of the scores, in their order.
 
     Raises:
-        ConfigError: if the folder has no valid model.
+        ConfigError: if the folder has no valid model, or lacks its devices' scaling.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -51,7 +51,7 @@ class OnnxPredictor(BasePredictor):
         import onnxruntime
 
         config, facts = read_model_folder(folder)
-        warn_of_missing_scaling(folder, config)
+        require_device_scaling(folder, config)
         super().__init__(facts, config.data.dataset.csv, config.data.horizon)
         self.config = config
         run_info = read_run_info(folder)
@@ -62,14 +62,14 @@ class OnnxPredictor(BasePredictor):
         options = onnxruntime.SessionOptions()
         options.log_severity_level = 3
         self._session = onnxruntime.InferenceSession(folder / ONNX_SCORES_FILE, options)
+        self._input_name = self._session.get_inputs()[0].name
         self.output_names = [output.name for output in self._session.get_outputs()]
         self.checker = InputChecker(facts, config, finds_anomalies="mse" in self.output_names)
 
     def score_array(self, inputs: Array) -> SampleScores:
         rows = np.ascontiguousarray(inputs, np.float64)
-        return self.replace_indices_with_names(
-            dict(zip(self.output_names, self._session.run(None, {"rows": rows}), strict=True))
-        )
+        outputs = self._session.run(None, {self._input_name: rows})
+        return self.replace_indices_with_names(dict(zip(self.output_names, outputs, strict=True)))
 
     def score_unnamed_inputs(self, inputs: Any) -> SampleScores:
         rows = np.asarray(inputs, np.float64)

@@ -25,6 +25,7 @@ from hierfl.learning.inference.input_checker import InputChecker
 from hierfl.learning.inference.predictor import TorchPredictor
 from hierfl.learning.inference.recent_past import RANGE_COLUMN
 from hierfl.learning.inference.run_calibration import calibrate_from_local_data
+from hierfl.learning.inference.scaling_check import require_device_scaling
 from hierfl.learning.inference.target_names import list_prediction_columns, match_columns_to_targets
 from hierfl.learning.models.class_guard import guard_classes
 from hierfl.learning.models.encoder import ModelWithEncoder, load_encoder
@@ -46,7 +47,7 @@ from hierfl.numerics.buffers import Array
 from hierfl.quoting import quote_shell_path
 from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY
 from hierfl.runs.device_models import choose_device_model
-from hierfl.runs.device_scaling import DEVICE_MODEL_HINT, warn_of_missing_scaling
+from hierfl.runs.device_scaling import DEVICE_MODEL_HINT
 from hierfl.runs.folder import format_resume_command
 from hierfl.runs.model_choice import ModelChoice, choose_model
 from hierfl.runs.model_folder import read_model_folder, read_run_info
@@ -99,6 +100,7 @@ class SavedModel:
 
         Raises:
             DataError: if the model has not learnt from samples like these.
+            ConfigError: if each device has its own scaling, and this is not a device's model.
         """
         scores = self.predictor.scores(data)
         if self.config.data.horizon:
@@ -142,6 +144,7 @@ class SavedModel:
     @cached_property
     def predictor(self) -> TorchPredictor:
         """The object that preprocesses new samples and applies the model to them."""
+        require_device_scaling(self.folder, self.config)
         predictor = TorchPredictor(self.flat().module.eval(), self.task, self.config, self.facts)
         predictor.checker = self.checker
         # Other runs have the task's score, and need not read their data for it.
@@ -176,8 +179,10 @@ class SavedModel:
 
         Raises:
             ConfigError: if the file is missing or does not match the model, or if only devices have
-                the whole model (`personal`).
+                the whole model (`personal`) or, for `standardizes`, the scaling.
         """
+        if standardizes:
+            require_device_scaling(self.folder, self.config)
         module = self.flat().module
         for parameter in module.parameters():
             parameter.data = parameter.data.clone()
@@ -223,16 +228,17 @@ def load_model(folder: Path | str, best: bool | None = None, name: str | None = 
         folder: a run folder, or a model folder; of runs that follow each other, the last is taken
             whose model was not worse than the one before.
         best: True takes the best model of a run with `evaluate.keep_best`, and False the last one.
-            None takes the best one with `evaluate.prefer_best`; otherwise the last one, with a
-            warning if a better one exists.
+            None takes the best one if the run is finished, or has `evaluate.prefer_best`.
         name: a device that ran on this machine. Its model is loaded, with its own scaling,
-            parameters and threshold. Devices keep the best model, which is then the default.
+            parameters and threshold.
 
     Raises:
         ConfigError: if the folder has no model.
     """
     if name is None:
         choice = choose_model(Path(folder), best)
+        if best is None and not choice.is_unfinished:  # the run has reported its best model
+            choice = choose_model(Path(folder), best=True)
     else:
         choice = choose_device_model(Path(folder), name, best)
     model = load_chosen_model(choice)
@@ -245,16 +251,11 @@ def load_model(folder: Path | str, best: bool | None = None, name: str | None = 
     return model
 
 
-def load_chosen_model(choice: ModelChoice, needs_scaling: bool = True) -> SavedModel:
-    """Load the model that a command's options have selected; see `load_model`.
-
-    Without `needs_scaling`, no warning says that the model lacks a device's own scaling.
-    """
+def load_chosen_model(choice: ModelChoice) -> SavedModel:
+    """Load the model that a command's options have selected; see `load_model`."""
     folder = choice.folder
     if not choice.is_run:
         config, facts = read_model_folder(folder)
-        if needs_scaling:
-            warn_of_missing_scaling(folder, config)
         task = _make_stored_task(folder, config, facts)
         return SavedModel(folder, config, task, facts, device=choice.device)
     config = load_config(folder / RunFiles.CONFIG)
@@ -266,8 +267,6 @@ def load_chosen_model(choice: ModelChoice, needs_scaling: bool = True) -> SavedM
         facts = _compute_missing_facts(config, folder)
     except (OSError, PayloadError) as error:
         raise ConfigError("RUN", f"{folder / RunFiles.FACTS}: {error}") from error
-    if needs_scaling:
-        warn_of_missing_scaling(folder, config)
     task = _make_stored_task(folder, config, facts)
     return SavedModel(folder, config, task, facts, choice.file, choice.device)
 

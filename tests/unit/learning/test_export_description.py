@@ -72,7 +72,7 @@ def parse_printed_part(text: str) -> dict:
     }
 
 
-def build_inputs(rows: list[dict], inputs: dict, kind: str) -> np.ndarray:
+def build_inputs(rows: list[dict], inputs: dict, kind: str, dtype=np.float32) -> np.ndarray:
     def read_cell(row: dict, name: str) -> float:
         column, _, word = name.partition("=")
         return row[column] == word if word else row[column]
@@ -81,7 +81,7 @@ def build_inputs(rows: list[dict], inputs: dict, kind: str) -> np.ndarray:
     table = (table - (inputs["mean"] or 0)) / (inputs["std"] or 1)
     if kind == "window":
         table = np.stack([table[:-2], table[1:-1], table[2:]], 1)
-    return table.astype(np.float32)
+    return table.astype(dtype)
 
 
 def check_outputs(hierfl: Run, rows: list[dict], values: np.ndarray, outputs: dict, kind) -> None:
@@ -92,8 +92,8 @@ def check_outputs(hierfl: Run, rows: list[dict], values: np.ndarray, outputs: di
         assert "class is state" in err
         assert [outputs["names"][i] for i in values.argmax(1)] == [r["class"] for r in predicted]
     elif kind == "reconstruction":
-        raw = build_inputs(rows, {**outputs, "mean": [], "std": []}, kind)
-        errors = (((values - raw) / outputs["std"]) ** 2).mean(1)
+        raw = build_inputs(rows, {**outputs, "mean": [], "std": []}, kind, np.float64)
+        errors = (((values - raw) / (outputs["std"] or outputs["error_std"])) ** 2).mean(1)
         assert errors == pytest.approx([float(row["mse"]) for row in predicted], rel=1e-3)
     else:
         columns = {target: column for column, target in re.findall(r"(predi\w+) is (\w+)", err)}
@@ -110,6 +110,10 @@ def test_the_printed_description_reproduces_predict(hierfl: Run, kind: str) -> N
     rows = train(hierfl, kind)
     printed = hierfl("export", "run", "--out", "model.pt").out
     inputs, outputs = map(parse_printed_part, printed.split("its outputs"))
+    stored = json.loads(Path("model.pt.json").read_bytes())
+    for part, said in ((stored["inputs"], inputs), (stored["outputs"], outputs)):
+        assert part["names"] == said["names"]
+        assert part["mean"] + part["std"] == pytest.approx(said["mean"] + said["std"], rel=1e-5)
     module = api.load_model("run").model()
     module.load_state_dict(torch.load("model.pt"))
     values = module(torch.from_numpy(build_inputs(rows, inputs, kind))).detach().numpy()
@@ -120,24 +124,47 @@ def test_the_printed_description_reproduces_predict(hierfl: Run, kind: str) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [[], ["--standardize"]])
-@pytest.mark.parametrize("kind", ["regression", "window", "classification"])
-def test_the_onnx_metadata_reproduce_predict(
-    hierfl: Run, kind: str, options: list[str], caplog
+@pytest.mark.parametrize(
+    ("kind", "options"), [*((kind, []) for kind in SETTINGS), ("regression", ["--standardize"])]
+)
+def test_an_onnx_file_answers_raw_readings_like_predict(
+    hierfl: Run, kind: str, options: list[str]
 ) -> None:
     runtime = pytest.importorskip("onnxruntime")
     pytest.importorskip("onnxscript")
     rows = train(hierfl, kind)
     result = hierfl("export", "run", "--out", "model.onnx", *options)
     assert result.code == 0, result.err
-    assert ("raw values of 'counter'" in caplog.text + result.err) == bool(options)
     session = runtime.InferenceSession("model.onnx")
     metadata = session.get_modelmeta().custom_metadata_map
     assert re.fullmatch(r"the last model of \w+, after round 1", metadata["model"])
     inputs, outputs = (json.loads(metadata[key]) for key in ("inputs", "outputs"))
     assert inputs["shape"] == session.get_inputs()[0].shape[1:]
-    (values,) = session.run(None, {"input": build_inputs(rows, inputs, kind)})
+    assert not any(part[key] for part in (inputs, outputs) for key in ("mean", "std"))
+    dtype = np.float64  # float32 would round the counter
+    if kind == "unscaled":
+        dtype = np.float32
+    (values,) = session.run(None, {"input": build_inputs(rows, inputs, kind, dtype)})
     check_outputs(hierfl, rows, values, outputs, kind)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("dtype", [np.float32, pytest.param(np.int64, marks=pytest.mark.slow)])
+def test_an_onnx_file_gives_the_known_answer(hierfl: Run, dtype: type) -> None:
+    runtime = pytest.importorskip("onnxruntime")
+    pytest.importorskip("onnxscript")
+    readings = np.random.default_rng(0).normal([20, 1000], [3, 10], (200, 2)).astype(dtype)
+    Path("data/a").mkdir(parents=True)
+    np.savez("data/a/log.npz", x=readings, y=np.float32(readings @ [5, 0.4]))
+    Path("t.yaml").write_text(TOPOLOGY)
+    settings = ["task=regression", "data.dataset={npz: {}}", "algorithm.rounds=40"]
+    result = hierfl("run", "t.yaml", "--out", "run", *(f"--set={one}" for one in settings))
+    assert result.code == 0, result.err
+    result = hierfl("export", "run", "--out", "model.onnx")
+    assert result.code == 0, result.err
+    session = runtime.InferenceSession("model.onnx")
+    (power,) = session.run(None, {"input": [[22.0, 1005.0]]})
+    assert power.item() == pytest.approx(5 * 22 + 0.4 * 1005, abs=0.1)
 
 
 @pytest.mark.slow

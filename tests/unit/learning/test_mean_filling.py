@@ -131,9 +131,8 @@ def test_onnx_graphs_fill_in_the_mean(model, tmp_path):
     scores = OnnxPredictor(tmp_path / "folder").scores(row)
     np.testing.assert_allclose(scores["prediction"], expected, 1e-5)
 
-    export_model(model, tmp_path / "raw.onnx", standardizes=True)
+    export_model(model, tmp_path / "raw.onnx")
     row["dose=<missing>"] = 1
     inputs = np.float32([[row.get(name, 0) for name in model.facts.columns]])
     (outputs,) = onnxruntime.InferenceSession(tmp_path / "raw.onnx").run(None, {"input": inputs})
-    mean, deviation = map(float, model.task.target_scale)
-    np.testing.assert_allclose(outputs[0] * deviation + mean, expected, 1e-5)
+    np.testing.assert_allclose(outputs[0], expected, 1e-5)

@@ -60,8 +60,8 @@ def test_each_command_names_the_model_that_it_uses(hierfl: Run, trained: Path, o
     }
     assert not np.allclose(expected["best"], expected["last"], atol=0.1)
 
-    def run(default: str, *command: object) -> tuple[str, np.ndarray]:
-        kind = option[2:] if option else default
+    def run(*command: object) -> tuple[str, np.ndarray]:
+        kind = option[2:] if option else "best"
         code, out, err = hierfl(*command, *filter(None, [option]))
         assert code == 0, err
         assert (
@@ -70,13 +70,13 @@ def test_each_command_names_the_model_that_it_uses(hierfl: Run, trained: Path, o
         assert ("round 1 is better" in err and "--best selects it" in err) == (kind == "last")
         return out, expected[kind]
 
-    out, values = run("best", "predict", trained, trained.parent / "data/cloud/x.csv")
+    out, values = run("predict", trained, trained.parent / "data/cloud/x.csv")
     printed = [float(line.split(",")[1]) for line in out.splitlines()[1:]]
     assert printed == pytest.approx(values, abs=1e-4)
-    out, values = run("last", "evaluate", trained)
+    out, values = run("evaluate", trained)
     metrics = dict(line.split() for line in out.splitlines())
     assert float(metrics["mse"]) == pytest.approx(np.mean((values + 3 * X) ** 2), rel=1e-4)
-    _, values = run("last", "export", trained, "--out", "model.pt")
+    _, values = run("export", trained, "--out", "model.pt")
     assert predict_by_hand(torch.load("model.pt")) == pytest.approx(values)
 
 
@@ -95,14 +95,13 @@ def test_a_folder_gets_the_best_model_unless_the_last_is_asked_for(
     assert refused.code == 2 and "cannot be combined" in refused.err
 
 
-def test_python_warns_only_if_the_caller_has_not_chosen(trained: Path, caplog) -> None:
+def test_python_takes_the_best_model_unless_the_last_is_asked_for(trained: Path, caplog) -> None:
     assert api.load_model(trained, best=True).file == "best.safetensors"
     assert api.load_model(trained, best=False).file == "model.safetensors"
     best = api.load_run(trained).model(best=True).state_dict()
     assert (predict_by_hand(best) == predict_by_hand(load_file(trained / "best.safetensors"))).all()
+    assert api.load_model(trained).file == "best.safetensors"
     assert not caplog.text
-    assert api.load_model(trained).file == "model.safetensors"
-    assert "best=True selects it" in caplog.text
 
 
 @pytest.mark.medium

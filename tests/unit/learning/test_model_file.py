@@ -21,6 +21,7 @@ from hierfl.config.digest import describe_model_difference
 from hierfl.errors import ConfigError, format_error
 from hierfl.learning.data.samples import TensorSamples
 from hierfl.learning.inference.export import export_model
+from hierfl.learning.inference.export_description import ExportDescription, TensorDescription
 from hierfl.learning.inference.saved_model import SavedModel
 from hierfl.learning.models.flat_model import FlatModel
 from hierfl.learning.models.weights_file import load_weights, to_safetensors
@@ -88,12 +89,13 @@ def test_states_that_are_no_tensors_are_left_to_the_module(
 ) -> None:
     model, path = FlatModel(Versioned()), tmp_path / f"model.{ending}"
     if ending == "pt":
-        monkeypatch.setattr(
-            "hierfl.learning.inference.export.describe_exported_file", lambda *_: None
-        )
-        monkeypatch.setattr("hierfl.learning.inference.export.read_run_info", lambda _: {})
+        export = "hierfl.learning.inference.export"
+        description = ExportDescription("", "", TensorDescription(""), TensorDescription(""))
+        monkeypatch.setattr(f"{export}.describe_exported_weights", lambda _: description)
+        monkeypatch.setattr(f"{export}.require_device_scaling", lambda *_: None)
+        monkeypatch.setattr(f"{export}.read_run_info", lambda _: {})
         run = SimpleNamespace(
-            model=lambda standardizes: model.module,
+            model=lambda: model.module,
             config=SimpleNamespace(evaluate=SimpleNamespace(false_alarms=None)),
             folder=path.parent,
         )

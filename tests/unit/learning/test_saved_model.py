@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from hierfl.api.run import load_run
-from hierfl.errors import DataError
+from hierfl.errors import ConfigError, DataError
 from hierfl.learning.data.datasets import load_builtin_dataset
 from hierfl.learning.inference.evaluate_files import evaluate_saved_model
 from hierfl.learning.inference.export import export_model
@@ -201,9 +201,9 @@ def test_onnx_outputs_equal_the_module_outputs(hierfl: Run) -> None:
     assert hierfl("run", "t.yaml", "--out", "run").code == 0
     result = hierfl("export", "run", "--out", "model.onnx")
     assert result.code == 0, result.err
-    inputs = torch.randn(5, 1, 8, 8)
+    inputs = load_builtin_dataset("digits").test[0][:5]
     said, *_ = ReferenceEvaluator(onnx.load("model.onnx")).run(None, {"input": inputs.numpy()})
-    expected = load_model("run").model()(inputs).detach().numpy()
+    expected = load_model("run").model()((inputs - 4.884) / 6.017).detach().numpy()
     assert np.allclose(said, expected, atol=1e-4)
 
 
@@ -370,7 +370,9 @@ def test_the_exports_of_a_model_that_guards_a_class_can_be_loaded(tmp_path: Path
     )
     plain = build_flat_model(saved.config, saved.task, saved.facts)
     inputs = torch.randn(50, *saved.facts.shape, generator=torch.Generator().manual_seed(0))
-    export_model(saved, tmp_path / "model.pt")
+    with pytest.raises(ConfigError, match=r"a second network(.|\n)*common\.model"):
+        export_model(saved, tmp_path / "model.pt")
+    export_model(load_model(saved.folder / "common.model"), tmp_path / "model.pt")
     plain.module.load_state_dict(torch.load(tmp_path / "model.pt"), strict=True)
     assert torch.equal(plain.module.eval()(inputs), saved.model().common(inputs))
     export_model(saved, tmp_path / "folder")
