@@ -98,7 +98,7 @@ class PrivacyLedger:
             raise ConfigError(
                 "privacy.total_epsilon",
                 f"the statistics of the samples of {self._name} would exceed this limit",
-                f"Raise the limit, or remove {self._file} once all samples have been replaced.",
+                f"Raise the limit, or rename {self._file} once all samples have been replaced.",
             )
         return data
 
@@ -151,7 +151,7 @@ class PrivacyLedger:
             raise ConfigError(
                 "privacy.total_epsilon",
                 f"the samples of {self._name} {problem}",
-                f"Raise the limit, or remove {self._file} once all samples have been replaced.",
+                f"Raise the limit, or rename {self._file} once all samples have been replaced.",
             )
 
     def reserve(self, key: str, gradients: int) -> bool:

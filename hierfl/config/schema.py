@@ -162,8 +162,8 @@ class Config(ConfigSection):
             `runtime: memory` simulates the run's duration from these times and `links`.
         include_files: the files besides code that go to nodes and into exported models, as patterns
             of .gitignore that start at the folder of your modules or app: `[study/words.txt]`;
-            null: all in your packages or app. Keys and nodes' data never do. `hierfl validate
-            --files` shows the result.
+            null: all in your packages or app that Git does not ignore. Keys and nodes' data never
+            do. `hierfl validate --files` shows the result.
     """
 
     name: NodeName = "demo"
