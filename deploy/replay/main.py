@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from hierfl.checkpoint.store import CheckpointStore
+from hierfl.cloud.flower_strategy.aggregation import check_strategy_allows_replay
 from hierfl.cloud.views.base import Event, RoundEvaluated, RunFinished, View
 from hierfl.config import CLOUD, Config
 from hierfl.config.conflicts import check_conflicts
@@ -57,6 +58,7 @@ def replay_run(config: Config, folder: Path) -> None:
             "", f"{folder} holds no finished run", f"Finish it: {format_resume_command(folder)}"
         )
     _check_schedule_allows_replay(config, folder)
+    check_strategy_allows_replay(config)
     config = config.model_copy(update={"adapt": None})  # it changes no step
     if config.is_masked:
         config = config.model_copy(update={"privacy": None})  # masks change no decision
