@@ -31,6 +31,7 @@ class RunFiles:
     LATEST_WEIGHTS = "latest.safetensors"  # the last saved model of a run that is not finished
     # Not `WEIGHTS`, which would be loaded into a topology's network.
     APP_WEIGHTS = "app-model.safetensors"
+    APP_ARRAYS = "app-arrays.safetensors"  # an app's last arrays, which may not be its model
     FORMER = "former.json"
     FORMER_BASELINE = "former-baseline.json"
     SCOPE = "scope.json"  # with `repeat`: on what the run's model was trained and tested

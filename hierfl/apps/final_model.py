@@ -23,9 +23,6 @@ from hierfl.link.flower_compat import Parameters
 from hierfl.quoting import escape_unprintable
 from hierfl.units import format_count, join_names
 
-ARRAYS_FILE = "app-arrays.safetensors"
-"""The file for last arrays that may not be the model."""
-
 NO_MODEL_LINE = "no model was kept, since no strategy of Flower has returned arrays"
 
 CHANGED_AGGREGATE_LINE = (
@@ -275,7 +272,7 @@ class FinalModel:
                 raw_names.append(escape_unprintable(name))
             tensors[name] = tensor
         if doubt := self._describe_doubt():
-            file = folder / ARRAYS_FILE
+            file = folder / RunFiles.APP_ARRAYS
             line = f"hierfl cannot tell the app's model; {file} has {doubt}"
         else:
             file = folder / RunFiles.APP_WEIGHTS

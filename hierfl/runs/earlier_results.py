@@ -16,6 +16,7 @@ _WEIGHTS_FILES = (
     RunFiles.BEST_WEIGHTS,
     RunFiles.LATEST_WEIGHTS,
     RunFiles.APP_WEIGHTS,
+    RunFiles.APP_ARRAYS,
 )
 
 _SETTINGS_FILES = (RunFiles.CONFIG, RunFiles.CODE, RunFiles.PRIVACY)

@@ -47,6 +47,7 @@ RESULT_FILES = (
     RunFiles.SUMMARY,
     RunFiles.WEIGHTS,
     RunFiles.APP_WEIGHTS,
+    RunFiles.APP_ARRAYS,
     RunFiles.CHECKPOINTS,
     RunFiles.REPORT,
     RunFiles.BASELINE,
