@@ -90,6 +90,12 @@ class DataError(HierflError):
     """A data set is absent or unreadable."""
 
 
+class RefusedDataError(DataError):
+    """Data can be read, but are not used until the user changes them or sets a key."""
+
+    exit_code = 2
+
+
 class PayloadError(HierflError):
     """Bytes from a peer or a file are malformed."""
 

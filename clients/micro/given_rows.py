@@ -6,14 +6,19 @@ import math
 import shutil
 from pathlib import Path
 
+import numpy as np
+
 from hierfl.clients.micro.client_modules import import_client_module
 from hierfl.config import Config
 from hierfl.datastats.name_matching import ABSENT_COLUMN, match_column_names
 from hierfl.errors import ConfigError, DataError
+from hierfl.numerics.buffers import Array
+from hierfl.tables.fault_codes import MISSING_CODES
+from hierfl.tables.total_rows import TotalRowFinder
 
 CONVERTED_FILE = "hierfl-rows.csv"
 
-_CLIENT_KEYS = {"target", "features", "missing", "optional", "rules"}
+_CLIENT_KEYS = {"target", "features", "missing", "optional", "real_values", "rules", "screening"}
 """The keys of `csv` that need no conversion."""
 
 
@@ -75,7 +80,7 @@ def _has_reader_keys(config: Config) -> bool:
 
 
 def _is_plain(config: Config, file: Path) -> bool:
-    """Return whether a file is UTF-8, and commas separate a number for each feature in it."""
+    """Return whether a file is UTF-8, and commas separate a reading for each feature in it."""
     csv = config.data.dataset.csv
     assert csv is not None
     client = import_client_module("hierfl_rows")
@@ -90,11 +95,20 @@ def _is_plain(config: Config, file: Path) -> bool:
         ]
         required = [feature for feature in features if feature not in (csv.optional or ())]
         unseen = {*match_column_names(required, names)}
-        has_rows = False
+        numbers = []
         for cells in rows:
-            has_rows = True
+            numbers.append([math.nan] * len(names))
             if cells is None or ABSENT_COLUMN in unseen:
                 return False
             if len(cells) == len(names):
-                unseen = {i for i in unseen if math.isnan(client.parse_number(cells[i]))}
-    return not (has_rows and unseen)
+                numbers[-1] = [*map(client.parse_number, cells)]
+                unseen = {i for i in unseen if math.isnan(numbers[-1][i])}
+    if not numbers:
+        return True
+    return not (unseen or (csv.is_screened and _has_totals_or_codes(np.array(numbers, float))))
+
+
+def _has_totals_or_codes(rows: Array) -> bool:
+    """Return whether rows [n, f] have numbers that the reader leaves out, and a board would not."""
+    has_total = TotalRowFinder(rows.shape[1]).find_totals(rows, np.arange(len(rows)), (), 0).any()
+    return bool(has_total or np.isin(rows, MISSING_CODES).any())

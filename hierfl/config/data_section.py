@@ -223,7 +223,9 @@ class Csv(ConfigSection):
             cells is filled in.
         transitions: whether windows that span a change of class are learnt and scored.
         optional: features that a file may lack, with `missing: mean` or `previous-or-mean`.
-        missing_values: further cell values that count as missing, such as `[-999, M]`.
+        missing_values: further cell values that count as missing, such as `[-127, M]`.
+        real_values: columns in which each number is a reading in the right unit, even if it looks
+            like a total, a fault code such as -999, or another unit.
         missing_words: with `missing: drop`, whether to `keep` or `drop` a row whose only missing
             features are words; null: `drop`.
         na: whether `NA` in a column of words or classes is a `missing` value or a `word`; null: a
@@ -232,6 +234,8 @@ class Csv(ConfigSection):
             if they are integers, as `codes`; null: it is an error, since they could be standard
             errors.
         categories: columns whose numbers are categories, such as postcodes. They are read as words.
+            The words of these columns, which can include the target, may be sent to all nodes even
+            if they look like names.
         series: the columns that name the series of a row, such as its station. By default they are
             not features. With `[]`, all rows of a file are one series, whatever their times.
         dates: how 01/02/2024 is read: `day-first`, `month-first` or `year-first`; null: the order
@@ -253,6 +257,8 @@ class Csv(ConfigSection):
         rules: `basic` knows fewer ways to write a time, keeps durations in the file's unit, and
             reads hidden sheets. It also keeps the rows during an outage, and rows whose target only
             repeats a reading; null: `full`.
+        screening: with `none`, totals, fault codes, other units and names of people are learnt like
+            other cells, which a stored run may need; null: `full`.
     """
 
     files: NonEmptyText = "*.csv"
@@ -272,6 +278,7 @@ class Csv(ConfigSection):
     missing_values: (
         Annotated[tuple[NonEmptyText | Float, ...], AfterValidator(check_not_empty)] | None
     ) = None
+    real_values: ColumnNames | None = None
     missing_words: Literal["keep", "drop"] | None = None
     na: Literal["missing", "word"] | None = None
     brackets: Literal["negative", "codes"] | None = None
@@ -293,6 +300,7 @@ class Csv(ConfigSection):
     ) = None
     filling: Literal["causal", "two-sided"] | None = None
     rules: Literal["basic", "full"] | None = None
+    screening: Literal["none", "full"] | None = None
 
     @model_validator(mode="after")
     def _check_anomaly_label(self) -> Csv:
@@ -313,6 +321,11 @@ class Csv(ConfigSection):
     def has_basic_rules(self) -> bool:
         """Whether the key `rules` is `basic`."""
         return self.rules == "basic"
+
+    @property
+    def is_screened(self) -> bool:
+        """Whether totals, fault codes, other units and names of people are looked for."""
+        return self.screening != "none"
 
     @property
     def fills_from_series(self) -> bool:

@@ -36,7 +36,13 @@ READER_KEYS = (
 )
 """How data are read and split. A run that starts from a stored model keeps these keys, too."""
 
-KEPT_KEYS = (*READER_KEYS, "data.constant", "data.token_targets", "start_matching")
+KEPT_KEYS = (
+    *READER_KEYS,
+    "data.constant",
+    "data.dataset.csv.screening",
+    "data.token_targets",
+    "start_matching",
+)
 """The keys that a resumed run keeps."""
 
 DERIVED_KEYS = ("privacy.noise_multiplier", "privacy.statistics_noise", "privacy.metrics_noise")
@@ -109,6 +115,7 @@ def list_unset_settings(
         return {}
     keys = sorted(KEPT_KEYS)
     keys.remove("data.class_order")  # where it matters, the models' fingerprints differ
+    keys.remove("data.dataset.csv.screening")  # it changes nothing in ordinary tables
     if not has_tokens:
         keys.remove("data.token_targets")
     if not config.has_device_models:  # then a device continues no model of its own

@@ -26,7 +26,7 @@ _KEY_BY_SECTION = {
 """The dotted key of each class of sections in which keys were renamed or removed."""
 
 _READER_DEFAULTS: Mapping[str, Mapping[str, str]] = {
-    "Csv": {"rules": "basic", "filling": "two-sided"},
+    "Csv": {"rules": "basic", "filling": "two-sided", "screening": "none"},
     "Sound": {"padding": "zeros"},
 }
 """How a model reads its inputs if its reader's section was pickled before these keys existed."""

@@ -162,7 +162,7 @@ def _migrate_to_format_4(tree: RawConfig) -> None:
 
 
 def _migrate_to_format_9(tree: RawConfig) -> None:
-    """Keep the class numbers and the outputs of a user's loader, and use today's key names.
+    """Keep the rows of tables and a user's class numbers and outputs, and use today's key names.
 
     Formats 5 to 8 differ from format 4 in other files of the folder, and not in the configuration.
     """
@@ -173,6 +173,8 @@ def _migrate_to_format_9(tree: RawConfig) -> None:
                 data.setdefault("token_targets", "ignored")
         data.pop(_IGNORED_TARGETS_MARK, None)
         data.pop("evaluates_short_test_batch", None)  # the mark for `short_test_batch`
+    if isinstance(csv := get_dotted_value(tree, _CSV_KEY), dict):
+        csv.setdefault("screening", "none")
     if get_dotted_value(tree, "algorithm.zeros") == "plus":
         # Later releases wrote both keys into a run of 0.1.0, whose user chose neither.
         tree["algorithm"].pop("largest_only", None)

@@ -8,7 +8,7 @@ texts are indexed like categories, and `data.encoder` turns them into features.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from decimal import Decimal
 from numbers import Real
@@ -16,9 +16,16 @@ from typing import Any
 
 import numpy as np
 
+from hierfl.config.data_section import Csv
 from hierfl.datastats.facts import Facts
-from hierfl.datastats.name_matching import is_missing_value, normalize_class_name
+from hierfl.datastats.name_matching import (
+    ABSENT_COLUMN,
+    is_missing_value,
+    match_column_names,
+    normalize_class_name,
+)
 from hierfl.errors import DataError
+from hierfl.migrate.pickles import add_dataclass_fields
 from hierfl.numerics.buffers import Array
 from hierfl.tables.cells import (
     is_missing,
@@ -27,6 +34,7 @@ from hierfl.tables.cells import (
     parse_class_label,
     parse_number,
 )
+from hierfl.tables.fault_codes import MISSING_CODES, find_missing_codes
 
 MAX_INFERRED_CATEGORIES = 100
 """The maximum number of distinct words in a column that is inferred to be categorical."""
@@ -102,17 +110,54 @@ class TableColumns:
         names: the column names.
         encoders: the encoder of each category or text column, by position; other columns are
             numeric.
+        lowest_readings: about the lowest value that a model has learnt, by position. Far below it,
+            a code such as -999 is a missing value.
     """
 
     names: Sequence[str]
     encoders: Mapping[int, CategoryEncoder]
+    lowest_readings: Mapping[int, float] = field(default_factory=dict)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        add_dataclass_fields(self)
 
     @classmethod
-    def from_facts(cls, facts: Facts) -> TableColumns:
-        """Return the columns that a model was trained on; new categories get later indices."""
+    def from_facts(cls, facts: Facts, settings: Csv | None = None) -> TableColumns:
+        """Return the columns that a model was trained on; new categories get later indices.
+
+        With the `settings` of the model's reader, fault codes are missing values as in training.
+        """
         last = [*(CategoryEncoder(known=words) for words in facts.categories.values())]
         last += [TextIndexer() for _ in facts.texts]
-        return cls(facts.sources, dict(enumerate(last, len(facts.sources) - len(last))))
+        columns = cls(facts.sources, dict(enumerate(last, len(facts.sources) - len(last))))
+        if settings is None:
+            return columns
+        lowest = _estimate_lowest_readings(facts)
+        places = columns.list_screened_positions(settings)
+        return replace(
+            columns, lowest_readings={at: lowest.get(columns.names[at], 0.0) for at in places}
+        )
+
+    def list_screened_positions(self, settings: Csv) -> list[int]:
+        """Return the positions of the numeric columns that can have totals or fault codes."""
+        if not settings.is_screened:
+            return []
+        distinct = [*dict.fromkeys(self.names)]  # a forecast's target is a feature too
+        places = match_column_names(settings.real_values or (), distinct)
+        real = {distinct[place] for place in places if place != ABSENT_COLUMN}
+        return [
+            place
+            for place, name in enumerate(self.names)
+            if name not in real and place not in self.encoders
+        ]
+
+    def blank_missing_codes(self, rows: Array) -> None:
+        """Replace the codes in rows [n, f] by NaN that are far below the `lowest_readings`."""
+        for place in np.flatnonzero((rows <= max(MISSING_CODES)).any(0)).tolist():
+            if place in self.lowest_readings:
+                is_code = find_missing_codes(rows[:, place], self.lowest_readings[place])
+                rows[is_code, place] = np.nan
 
     def convert_rows(self, rows: Array, source: TableColumns) -> Array:
         """Convert rows [n, f] from the columns and category indices of `source` to this table's."""
@@ -156,7 +201,9 @@ class TableColumns:
         ]
         if len({column.shape for column in columns}) > 1:
             raise DataError("the columns must have equally many rows")
-        return np.stack(columns, 1)
+        rows = np.stack(columns, 1)
+        self.blank_missing_codes(rows)
+        return rows
 
     def sort_categories(self, tables: Sequence[Array]) -> dict[str, tuple[str, ...]]:
         """Return each category column's sorted categories; renumber the rows [n, f] in place."""
@@ -178,6 +225,18 @@ class TableColumns:
                 [f"{name}={word}" for word in categories[name]] if name in categories else [name]
             )
         return tuple(feature_names)
+
+
+def _estimate_lowest_readings(facts: Facts) -> dict[str, float]:
+    """Return the lower end of each column's usual values, as far as a summary shows it."""
+    lowest: dict[str, float] = {}
+    if facts.inputs is not None:
+        # More deviations would make a skewed column of positive numbers look negative.
+        ends = np.subtract(facts.inputs.mean, facts.inputs.deviation() / 2)
+        lowest.update(zip(facts.columns, ends.tolist(), strict=False))
+    if facts.profile is not None:
+        lowest.update((name, usual.low) for name, usual in facts.profile.ranges.items())
+    return lowest
 
 
 def one_hot_encode(values: Array, counts: Sequence[int | None]) -> Array:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import chain, islice, repeat, zip_longest
+from itertools import chain, compress, islice, repeat, zip_longest
 from pathlib import Path
 from sys import intern
 from typing import Any, TypeVar
@@ -26,7 +26,7 @@ import numpy as np
 from hierfl.config.data_section import Csv
 from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.datastats.name_matching import ABSENT_COLUMN, normalize_nfc
-from hierfl.errors import DataError
+from hierfl.errors import DataError, RefusedDataError
 from hierfl.limits import MAX_COLUMNS, report_memory_error
 from hierfl.numerics.buffers import Array
 from hierfl.quoting import escape_unprintable
@@ -60,6 +60,7 @@ from hierfl.tables.dialect import (
 from hierfl.tables.lines import LineReader
 from hierfl.tables.table_source import TableSource, TextSource, UnreadableTableError
 from hierfl.tables.torn_lines import TornLineFinder
+from hierfl.tables.total_rows import TotalRowFinder, is_total_label
 from hierfl.units import format_count
 
 log = logging.getLogger(__name__)
@@ -143,6 +144,11 @@ def format_column_rename_hint(device: str, names: Sequence[str]) -> str:
     return f"For other names of the same columns, set {CSV_KEY}.columns: {{{of_device}}}"
 
 
+def format_real_values_hint(column: str) -> str:
+    """Return the hint that shows how to say that the numbers of a column are readings."""
+    return f"If it is a reading, set {CSV_KEY}.real_values: [{format_inline_value(column)}]."
+
+
 class CsvFile:
     """A CSV file with its detected dialect, whose rows can be read in blocks.
 
@@ -220,10 +226,14 @@ class CsvFile:
         )
         self._header_records = [cells for cells in above if not all(map(is_data_cell, cells))]
         self._trailing_notes: list[CsvRecord] = []
+        self._total_finder: TotalRowFinder | None = None
         self._next_row_line = dialect.header_lines + 1
         self._first_records = self._parse_full_records(
             lines[dialect.header_lines :], self._next_row_line
         )
+        # The word would make a column of numbers or dates look like a column of words.
+        while settings.is_screened and _ends_in_total_label(self._first_records):
+            self._first_records.pop()
         for record in self._first_records:  # saves memory in data sets of many similar files
             record.cells[:] = map(intern, record.cells)
         self.sample_cells = self._transpose_records(self._first_records)
@@ -304,7 +314,7 @@ class CsvFile:
     def read_blocks(
         self, columns: TableColumns, texts: ColumnGroups = (), min_rows_for_truncation: int = 0
     ) -> Iterator[CsvRowBlock]:
-        """Yield all rows of the file in blocks, except for a few torn lines, which are counted.
+        """Yield all rows of the file in blocks, except for totals and a few torn lines.
 
         Args:
             columns: the columns that are read.
@@ -315,8 +325,9 @@ class CsvFile:
         Raises:
             UnreadableTableError: if a row does not fit the names of the columns, or a cell is no
                 number.
-            DataError: if the decimal sign is not known.
+            DataError: if the decimal sign is not known, or the first or last row may be a total.
         """
+        self._total_finder = None
         self._next_row_line = self.dialect.header_lines + 1
         self.resolve_decimal_sign(columns)
         torn: set[int] | None = None  # the search is slow, so it waits for a sign of damage
@@ -346,6 +357,7 @@ class CsvFile:
             if block.lines:
                 yield block
         self.drop_trailing_notes()
+        self._check_no_doubtful_total(columns)
         if skipped:
             self.source.skipped_lines = len(skipped)
             count = format_count(len(skipped), "torn line")
@@ -410,6 +422,7 @@ class CsvFile:
         line_numbers: Sequence[int] = range(first, first + len(lines))
         if (cells := self._parse_with_numpy(lines, numeric_columns, text_columns)) is None:
             records = self._parse_rows(lines, first, numeric_columns, max(positions) + 1)
+            records = self._drop_labelled_totals(records, numeric_columns)
             self.resolve_decimal_sign(columns, [records])
             line_numbers = [record.line for record in records]
             cells = self._transpose_records(records)
@@ -426,7 +439,51 @@ class CsvFile:
                 self._check_text(cells[column], line_numbers)
                 rows[:, place] = np.fromiter(map(words.__getitem__, cells[column]), np.float64)
         group_texts = [join_text_columns([cells[i] for i in group], len(rows)) for group in texts]
-        return CsvRowBlock(self.path, line_numbers, rows, group_texts)
+        columns.blank_missing_codes(rows)
+        block = CsvRowBlock(self.path, line_numbers, rows, group_texts)
+        return self._drop_totals(block, columns, lines, first)
+
+    def _drop_labelled_totals(self, records: list[CsvRecord], numbers: Set[int]) -> list[CsvRecord]:
+        """Return the records without those that have a word like Total for their first number."""
+        if 0 not in numbers or not self._settings.is_screened:
+            return records
+        totals = [record.line for record in records if is_total_label(record.cells[0])]
+        if not totals or self.has_words(0):
+            return records
+        self._report_totals(totals[0])
+        return [record for record in records if record.line not in totals]
+
+    def _drop_totals(
+        self, block: CsvRowBlock, columns: TableColumns, lines: Sequence[str], first: int
+    ) -> CsvRowBlock:
+        """Return a block without its totals; `lines` begin at line number `first`."""
+        if self._settings.long is not None:
+            return block
+        places = columns.list_screened_positions(self._settings)
+        self._total_finder = self._total_finder or TotalRowFinder(len(places))
+        numbers = np.array(block.lines, np.int64)
+        is_total = self._total_finder.find_totals(block.rows[:, places], numbers, lines, first)
+        if not is_total.any():
+            return block
+        self._report_totals(numbers[is_total][0])
+        texts = [[*compress(group, ~is_total)] for group in block.texts]
+        return CsvRowBlock(self.path, numbers[~is_total].tolist(), block.rows[~is_total], texts)
+
+    def _report_totals(self, line: int) -> None:
+        warn_once_per_folder(self.path, f"without the totals in {self.source.describe_line(line)}")
+
+    def _check_no_doubtful_total(self, columns: TableColumns) -> None:
+        """Raise a DataError if the first or the last of the rows that were read may be a total."""
+        if self._total_finder is None or (cell := self._total_finder.find_doubtful_cell()) is None:
+            return
+        line, index = cell
+        name = columns.names[columns.list_screened_positions(self._settings)[index]]
+        (column,) = self.locate_columns([name])
+        raise RefusedDataError(
+            f"{self.format_cell_location(line, column)}: {self.read_cell(line, column)} can be a "
+            "reading, or the total of the other rows",
+            f"Remove the line if it is a total. {format_real_values_hint(name)}",
+        )
 
     def _try_parse_block(
         self, lines: Sequence[str], first: int, columns: TableColumns, texts: ColumnGroups
@@ -825,6 +882,13 @@ def rename_columns(header: Sequence[str], settings: Csv) -> list[str]:
 def _mask_digits(cell: str) -> str:
     """Return the shape of a cell: 9 for every digit, and no minus sign."""
     return re.sub(r"\d", "9", cell).lstrip("-")
+
+
+def _ends_in_total_label(records: Sequence[CsvRecord]) -> bool:
+    """Return whether the last record begins with a word like Total, below numbers or dates."""
+    if len(records) < 2 or not is_total_label(records[-1].cells[0]):
+        return False
+    return is_word_column([records[0].cells[0]]) is False
 
 
 def _is_comment(cells: Sequence[str]) -> bool:

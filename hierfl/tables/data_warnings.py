@@ -24,40 +24,18 @@ def _iter_numeric_columns(columns: TableColumns, rows: Array) -> Iterator[tuple[
     return ((name, rows[:, i]) for i, name in enumerate(columns.names) if i not in columns.encoders)
 
 
-def warn_about_total_row(path: Path, line: int, columns: TableColumns, rows: Array) -> None:
-    """Warn if half of the numbers in a file's last row are sums or means of the rows above."""
-    values = [column for _, column in _iter_numeric_columns(columns, rows) if len(rows) > 2]
-    # A value that also occurs above is ignored: a constant column always equals its mean.
-    lasts = np.array([np.nan if column[-1] in column[:-1] else column[-1] for column in values])
-    sums = np.array([np.nansum(column[:-1], dtype=float) for column in values])
-    # The latest of some timestamps is also close to their mean, but it is not between them.
-    is_between = np.array(
-        [(column < column[-1]).any() and (column > column[-1]).any() for column in values], bool
-    )
-    matches = {
-        "sums": np.isclose(lasts, sums, 1e-6, 0),
-        "means": np.isclose(lasts * (len(rows) - 1), sums, 1e-6, 0) & is_between,
-    }
-    for what, is_match in matches.items():
-        if 2 * is_match.sum() >= len(values) > 0:
-            warn_once_per_folder(
-                path, f"line {line} has the {what} of the rows above: remove it if it is a total"
-            )
-
-
-def warn_about_sentinel_values(path: Path, columns: TableColumns, rows: Array) -> None:
-    """Warn about outliers such as -999 that probably stand for a missing value."""
-    for name, column in _iter_numeric_columns(columns, rows):
-        isolated, others = split_off_isolated_values(column)
-        if listed := ", ".join(
-            str(column.dtype.type(number)).removesuffix(".0") for number in isolated
-        ):
-            low, high = others[[0, -1]]
-            warn_once_per_folder(
-                path,
-                f"{name} has {listed}, and else {low:g} to {high:g}: if this is a missing value, "
-                f"set {CSV_KEY}.missing_values: [{listed}]",
-            )
+def warn_about_isolated_values(path: Path, name: str, column: Array) -> None:
+    """Warn about a column's outliers, which can be real spikes, or a sensor's own fault codes."""
+    isolated, others = split_off_isolated_values(column)
+    if listed := ", ".join(
+        str(column.dtype.type(number)).removesuffix(".0") for number in isolated
+    ):
+        low, high = others[[0, -1]]
+        warn_once_per_folder(
+            path,
+            f"{name} has {listed}, and else {low:g} to {high:g}: if this is a missing value, "
+            f"set {CSV_KEY}.missing_values: [{listed}]",
+        )
 
 
 def warn_about_suspicious_categories(

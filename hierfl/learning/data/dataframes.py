@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -10,7 +11,7 @@ import numpy as np
 import torch
 
 from hierfl.datastats.name_matching import deduplicate_class_names, is_missing_value
-from hierfl.errors import DataError
+from hierfl.errors import DataError, RefusedDataError
 from hierfl.learning.data.samples import (
     TEXT_ENCODER_HINT,
     Batch,
@@ -31,6 +32,7 @@ from hierfl.tables.columns import (
     get_column_names,
     is_text_column,
 )
+from hierfl.tables.identifiers import describe_identifying_words
 
 
 def convert_dataframes(data: Data, has_text_encoder: bool = False) -> Data:
@@ -146,7 +148,17 @@ def _choose_column_encoder(name: str, parts: Sequence[Any], texts: bool) -> Cate
             f"column {name!r} has {len(words)} different texts, which are no categories",
             f"Leave it out, or convert it to numbers. {TEXT_ENCODER_HINT}",
         )
+    _check_anonymous(name, cells)
     return CategoryEncoder(normalize_class_name)
+
+
+def _check_anonymous(name: str, cells: Sequence[str]) -> None:
+    """Raise a DataError if the words of a column identify people or rows."""
+    if content := describe_identifying_words(name, Counter(cells)):
+        raise RefusedDataError(
+            f"column {name!r} has {content}, which would be sent to all nodes",
+            "Leave it out. If all nodes may know its words, convert it: astype('category').",
+        )
 
 
 def _get_text_cells(values: Any) -> list[str]:
@@ -219,9 +231,12 @@ def _encode_class_names(data: Data) -> Data:
     ]
     if not named_splits:
         return data
-    numbers, labels = encode_class_labels(
-        [_column_to_array(splits[index][1]) for index in named_splits]
-    )
+    targets = [splits[index][1] for index in named_splits]
+    name = getattr(targets[0], "name", None)
+    if isinstance(name, str) and not any(map(_is_categorical_dtype, targets)):
+        cells = [cell for part in targets for cell in _get_text_cells(_column_to_array(part))]
+        _check_anonymous(name, cells)
+    numbers, labels = encode_class_labels([*map(_column_to_array, targets)])
     for index, class_numbers in zip(named_splits, numbers, strict=True):
         splits[index] = (splits[index][0], class_numbers, *splits[index][2:])
     return replace(data, train=splits[0], test=splits[1], labels=labels)

@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 
+import numpy as np
+
 from hierfl.datastats.name_matching import ABSENT_COLUMN, deduplicate_class_names
 from hierfl.learning.data.readers.column_roles import (
     LABEL_COLUMN_NAMES,
@@ -35,6 +37,12 @@ from hierfl.tables.csv_file import (
     read_skipping_unreadable,
 )
 from hierfl.tables.dialect import find_column_positions
+from hierfl.tables.identifiers import (
+    FREE_TEXT,
+    UNIQUE_TEXTS,
+    count_words,
+    describe_identifying_words,
+)
 from hierfl.tables.time_cells import is_date_or_time
 from hierfl.tables.time_columns import find_date_columns
 
@@ -51,12 +59,15 @@ _ROW_ID_COLUMN_PATTERN = re.compile(
 
 ROW_NUMBER_REASON = "it is a row number or a timestamp"
 
+IDENTIFYING_PREFIX = "it is an identifier, with "
+"""Begins the reason of a column whose words must stay on their device."""
+
 _SPARSE_REASON = "most of its cells are empty"
 
-_FREE_TEXT_REASON = "nearly each row has a text of its own"
+_FREE_TEXT_REASON = "it has free text, or a text for each row"
 
-WordsAndRows = tuple[list[str], int]
-"""The distinct values in one column of a file, and the file's row count."""
+WordsAndRows = tuple[Counter[str], int]
+"""The number of rows with each value in one column of a file, and the file's row count."""
 
 
 def find_axis_columns(names: Sequence[str]) -> list[str]:
@@ -213,10 +224,8 @@ def _read_words(
             block.rows
             for block in table.read_blocks(TableColumns(names, words), min_rows_for_truncation=1)
         ]
-        count = sum(map(len, blocks))
-        return [
-            (words[at].sort_and_renumber([rows[:, at] for rows in blocks]), count) for at in words
-        ]
+        rows = np.concatenate([np.zeros((0, len(names))), *blocks])
+        return [(count_words(words[at].names, rows[:, at]), len(rows)) for at in words]
 
     by_column = zip(*read_skipping_unreadable(tables, read_table, {}), strict=True)
     return dict(zip(names, by_column, strict=True))
@@ -251,6 +260,10 @@ def _inspect_column(
             if _are_numbers_with_semicolon(filled):
                 return (), "its numbers end in a semicolon; remove that from the files to use it"
             return (), _FREE_TEXT_REASON
+        if is_text and (content := _describe_identifiers(name, categories_by_table)):
+            if content in (FREE_TEXT, UNIQUE_TEXTS):
+                return (), _FREE_TEXT_REASON
+            return (), f"{IDENTIFYING_PREFIX}{content}"
         if max(len(words) for words, _ in categories_by_table) == 1 and not has_label_name:
             return (), "it is the same in all rows of a file"
         if len(classes) == 1 or not all(map(parse_class_label, {*filled} - {*codes})):
@@ -262,11 +275,20 @@ def _inspect_column(
     return classes, ROW_NUMBER_REASON if _is_row_number(name, tables) else ""
 
 
+def _describe_identifiers(name: str, categories_by_table: Sequence[WordsAndRows]) -> str:
+    """Return `describe_identifying_words` of all files together, or else of the longest file."""
+    all_counts = Counter[str]()
+    for counts, _ in categories_by_table:
+        all_counts.update(counts)
+    longest, _ = max(categories_by_table, key=lambda found: found[1])
+    return describe_identifying_words(name, all_counts) or describe_identifying_words(name, longest)
+
+
 def _merge_class_names(categories_by_table: Sequence[WordsAndRows]) -> Sequence[str]:
     """Return a column's distinct values in all files; () if a file has too many for classes."""
-    if not all(are_plausible_categories(words, rows) for words, rows in categories_by_table):
+    if not all(are_plausible_categories([*words], rows) for words, rows in categories_by_table):
         return ()
-    return deduplicate_class_names(chain(*(words for words, _ in categories_by_table)))
+    return deduplicate_class_names(chain(*(sorted(words) for words, _ in categories_by_table)))
 
 
 def _explain_unusable_numbers(cells: Sequence[str]) -> str:
@@ -274,6 +296,8 @@ def _explain_unusable_numbers(cells: Sequence[str]) -> str:
     if invalid_cell := next((cell for cell in cells if parse_number_any_decimal(cell) is None), ""):
         if is_date_or_time(invalid_cell):
             return TIME_REASON
+        if is_text_column(cells):  # the reason goes into the topology, which all nodes get
+            return "it has words among its numbers"
         return f"it has values that are not numbers, such as {invalid_cell}"
     return "all its numbers are in brackets" if are_in_brackets(cells) else ""
 

@@ -19,18 +19,15 @@ from hierfl.learning.data.readers.column_roles import (
     ColumnRoles,
 )
 from hierfl.numerics.buffers import Array
-from hierfl.scaffold.proposals.column_roles import ROW_NUMBER_REASON
+from hierfl.scaffold.proposals.column_roles import IDENTIFYING_PREFIX, ROW_NUMBER_REASON
 from hierfl.scaffold.proposals.row_order import MIN_PROBED_ROWS
 from hierfl.tables.cells import is_missing, parse_number_any_decimal
 from hierfl.tables.csv_file import CsvFile, collect_sample_cells
+from hierfl.tables.identifiers import MIN_CODES
 
 IDENTIFIER_REASON = "it is an identifier"
 
 MIN_SERIES = 3
-
-MIN_CODES = 20
-"""So many codes with one prefix, such as P001 to P020, identify something, whatever the column is
-called. Fewer are often kinds or zones."""
 
 _PEOPLE = "patient|subject|participant|volunteer"
 _OWNERS = "person|user|customer|client|employee|student|member|account|household"
@@ -97,7 +94,10 @@ def set_identifiers_aside(proposal: ReaderProposal, tables: Sequence[CsvFile]) -
     for name in sorted(
         columns.excluded, key=lambda column: not re.match(f"(?i){_PEOPLE}|{_OWNERS}", column)
     ):
-        if name != proposal.target and is_identifier(name, tables) and _groups_rows(name, tables):
+        identifies = columns.excluded[name].startswith(IDENTIFYING_PREFIX) or is_identifier(
+            name, tables
+        )
+        if name != proposal.target and identifies and _groups_rows(name, tables):
             return replace(proposal, settings={**proposal.settings, "series": [name]})
     return proposal
 

@@ -167,9 +167,7 @@ def test_half_a_line_in_the_file_of_a_new_day(tmp_path):
     assert len(rows(tmp_path)[0]) == 25
 
 
-@pytest.mark.parametrize(
-    "faults", [[-127], [85], [-3276.8], [65535], [-127, 85], [-999], [1638.42]]
-)
+@pytest.mark.parametrize("faults", [[85], [-200, 85], [1638.42]])
 def test_sensor_fault_values_cause_a_warning(tmp_path, caplog, faults):
     put(tmp_path, {0: "load,wet\n" + "".join(f"{load},99\n" for load in (*range(5, 31), *faults))})
     assert len(rows(tmp_path)[0]) == 26 + len(faults)

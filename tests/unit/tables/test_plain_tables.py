@@ -146,19 +146,19 @@ def test_names_can_be_numbers(names: str, tmp_path: Path) -> None:
     assert len(read(tmp_path, f"{names}\n{rows}")[1]) == 2
 
 
-@pytest.mark.parametrize(("last", "what"), [("Total,22,8", "sums"), ("Mean,5.5,2", "means")])
-def test_a_possible_total_row_is_kept_with_a_warning(
-    last: str, what: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("last", ["Total,22,8", "Mean,5.5,2"])
+def test_a_labelled_row_of_totals_is_left_out(
+    last: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     text = f"month,x,y\nJan,4,1.5\nFeb,7,2.5\nMar,2,1\nApr,9,3\n{last}\n"
-    assert len(read(tmp_path, text, features=["x", "y"])[1]) == 5
-    assert f"line 6 has the {what} of the rows above" in caplog.text
+    assert len(read(tmp_path, text, features=["x", "y"])[1]) == 4
+    assert "without the totals in line 6" in caplog.text
 
 
 def test_the_latest_timestamp_is_not_taken_for_a_mean(tmp_path, caplog):
     text = "at,y\n" + "".join(f"{1_700_000_000 + 256 * row},{row % 3}\n" for row in range(6))
     assert len(read(tmp_path, text, features=["at", "y"])[1]) == 6
-    assert "of the rows above" not in caplog.text
+    assert "totals" not in caplog.text
 
 
 @pytest.mark.some(2)

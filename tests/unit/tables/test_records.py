@@ -190,10 +190,9 @@ def test_common_placeholders_are_missing_values(tmp_path: Path, gap: str) -> Non
     assert found == ([[1, 2], [4, 5]], [])
 
 
-def test_a_file_can_have_other_signs_for_missing_values(tmp_path, caplog):
+def test_a_file_can_have_other_signs_for_missing_values(tmp_path):
     text = "temp,hum,sky\n1,2,M\n-999.0,3,wet\n4,5,wet\n"
-    assert len(read(tmp_path / "rows.csv", text, features=["temp", "hum"])[0]) == 3
-    assert "temp has -999, and else 1 to 4: if this is a missing value, set" in caplog.text
+    assert len(read(tmp_path / "rows.csv", text, features=["temp", "hum"])[0]) == 2
     keys = {"missing_values": [-999, "M"], "missing": "drop"}
     assert read(tmp_path / "rows.csv", text, target="sky", **keys) == ([[5, 4]], ["wet"])
     with pytest.raises(DataError, match=r"line 3, column temp: the value '-999\.0' is missing"):

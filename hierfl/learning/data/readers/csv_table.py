@@ -21,7 +21,7 @@ from hierfl.datastats.data_notes import DataNote
 from hierfl.datastats.facts import Facts
 from hierfl.datastats.name_matching import ABSENT_COLUMN, normalize_nfc
 from hierfl.datastats.recording import Recording
-from hierfl.errors import DataError
+from hierfl.errors import DataError, RefusedDataError
 from hierfl.learning.data.dataframes import make_table_samples
 from hierfl.learning.data.readers.base import (
     ModelInputFiles,
@@ -54,6 +54,7 @@ from hierfl.tables.cells import (
     find_na_codes,
     is_missing,
     parse_class_label,
+    parse_number,
 )
 from hierfl.tables.columns import (
     CategoryEncoder,
@@ -69,13 +70,16 @@ from hierfl.tables.csv_file import (
     CsvFile,
     CsvRowBlock,
     collect_sample_cells,
+    format_real_values_hint,
     is_word_column_in_files,
     read_skipping_unreadable,
     share_decimal_sign,
     warn_once_per_folder,
 )
 from hierfl.tables.dialect import ColumnIndex, find_column_positions
+from hierfl.tables.fault_codes import blank_missing_codes, find_doubtful_code
 from hierfl.tables.gaps import find_long_silences
+from hierfl.tables.identifiers import count_words, describe_identifying_words
 from hierfl.tables.left_out import LeftOutRows
 from hierfl.tables.long_table import WideTableSource
 from hierfl.tables.made_up import CellOrigin, classify_filled_cells
@@ -146,6 +150,8 @@ class CsvReader(Reader):
         changes["anomaly_label"] = None  # the marked rows are scored too
         changes["features"] = inputs.facts.sources
         changes["categories"] = tuple(inputs.facts.categories) or None
+        if has_targets and inputs.facts.labels and settings.target:  # the model has its classes
+            changes["categories"] = (*inputs.facts.categories, *settings.target)
         changes |= _get_trained_reader_settings(inputs.facts)
         if inputs.is_model_folder and table.dialect.separator != self.settings.delimiter:
             # The stored decimal sign was set for a device's files, which have another dialect.
@@ -322,11 +328,17 @@ def _sort_words(
     """Renumber the words in all splits' rows; return the features' categories, and any classes."""
     row_count = sum(map(len, tables))
     categories = features.sort_categories(tables)
-    _check_undeclared_categories(source, settings, categories, row_count)
+    declared = ColumnIndex(settings.categories or ())
+    for name, words in categories.items():
+        if declared.place(name) == ABSENT_COLUMN:
+            _check_categories(source, name, words, row_count)
+            _check_anonymous(source, settings, name, words, tables, features.names.index(name))
     target = len(features.names)
     labels = None
     if target in columns.encoders:
         labels = columns.encoders[target].sort_and_renumber([rows[:, target] for rows in tables])
+        if declared.place(columns.names[target]) == ABSENT_COLUMN:
+            _check_anonymous(source, settings, columns.names[target], labels, tables, target)
     data_warnings.warn_about_suspicious_categories(source, categories, labels or (), row_count)
     return categories, labels
 
@@ -365,14 +377,25 @@ def _check_precision(
     return exceeds_float32_precision(low[:feature_count], high[:feature_count])
 
 
-def _check_undeclared_categories(
-    source: Path, settings: Csv, categories: Mapping[str, Sequence[str]], row_count: int
+def _check_anonymous(
+    source: Path,
+    settings: Csv,
+    name: str,
+    words: Sequence[str],
+    tables: Sequence[Array],
+    place: int,
 ) -> None:
-    """Check that columns not listed in the option `categories` have plausible categories."""
-    declared = ColumnIndex(settings.categories or ())
-    for name, words in categories.items():
-        if declared.place(name) == ABSENT_COLUMN:
-            _check_categories(source, name, words, row_count)
+    """Raise a DataError if the words in the column at `place` identify people or rows."""
+    counts = count_words(words, np.concatenate([rows[:, place] for rows in tables]))
+    if not settings.is_screened or not (content := describe_identifying_words(name, counts)):
+        return
+    remedy = f"Select the other columns with {CSV_KEY}.features."
+    if ColumnIndex(settings.target or ()).place(name) != ABSENT_COLUMN:
+        remedy = "Choose another target."
+    raise RefusedDataError(
+        f"{source}: column {name} has {content}, which would be sent to all nodes",
+        f"{remedy}\nIf all nodes may know its words, add the column to {CSV_KEY}.categories.",
+    )
 
 
 def _arrange_samples(table: TableSamples | TextSamples, is_plain: bool) -> Batch:
@@ -465,7 +488,7 @@ def _make_feature_encoders(
 ) -> dict[int, CategoryEncoder]:
     """Return an encoder for each feature with categories or texts, by its position in `names`."""
     declared_names = settings.categories or ()
-    declared_positions = find_column_positions(declared_names, names)
+    declared_positions = find_column_positions(declared_names, [*names, *(settings.target or ())])
     if ABSENT_COLUMN in declared_positions:
         name = declared_names[declared_positions.index(ABSENT_COLUMN)]
         raise DataError(f"{CSV_KEY}.categories has {name!r}, which is not a feature")
@@ -507,7 +530,7 @@ def _check_brackets(files: Sequence[CsvFile], names: Sequence[str]) -> None:
 def _check_categories(path: Path, name: str, words: Sequence[str], rows: int) -> None:
     """Raise a DataError for columns like names or notes: categories are sent to all nodes."""
     if not are_plausible_categories(words, rows):
-        raise DataError(
+        raise RefusedDataError(
             f"{path}: column {name} has {len(words)} different texts in {rows:,} rows, which are "
             "no categories",
             f"Select the other columns with {CSV_KEY}.features, or add it to "
@@ -577,12 +600,12 @@ class _CsvSplitRows:
         self.low = self.high = np.full(len(columns.names), np.nan)
         read_skipping_unreadable(files, self._append_file, unreadable)
         self.rows = np.frombuffer(self._values, self._dtype).reshape(-1, len(columns.names))
+        self._blank_fault_codes(files)
 
     def _append_file(self, file: CsvFile) -> None:
         """Append all rows of a file; if the file proves unreadable, remove its rows again."""
         size = len(self._values)
         rows = self._row_count
-        line = 0
         grid_lines = [np.zeros(0, np.int64)]
         file.locate_columns(self._settings.series or ())
         index = self._series or TimeSeriesIndex(self._settings, None)
@@ -598,7 +621,6 @@ class _CsvSplitRows:
                     self._dtype = np.float64  # saves reading again, for seconds since 1970
                 self._values += block.rows.astype(self._dtype).tobytes()  # grows without a copy
                 self._row_count = self._row_count + len(block.rows)
-                line = block.lines[-1]
                 if self._settings.long:
                     grid_lines.append(np.array(block.lines))
                 self.low = np.fmin(self.low, np.fmin.reduce(block.rows))
@@ -628,10 +650,42 @@ class _CsvSplitRows:
             origins[:, np.equal(positions, ABSENT_COLUMN)] = CellOrigin.STATE
             self._held_origins = origins[np.concatenate(grid_lines) - 1]
         warn_once_per_folder(file.path, str(file.dialect))
-        values = np.frombuffer(self._values, self._dtype, offset=size)
-        data_warnings.warn_about_total_row(
-            file.path, line, self._columns, values.reshape(-1, len(self.low))
+
+    def _blank_fault_codes(self, files: Sequence[CsvFile]) -> None:
+        """Make missing values of codes such as -999; raise a DataError for a doubtful code."""
+        for place in self._columns.list_screened_positions(self._settings):
+            column = self.rows[:, place]
+            blank_missing_codes(column)
+            if (code := find_doubtful_code(column)) is not None:
+                raise self._make_code_error(files, place, code)
+        classes = self._columns.encoders.get(self._feature_count)
+        target = ColumnIndex(self._settings.real_values or ()).place(self._columns.names[-1])
+        if classes is not None and self._settings.is_screened and target == ABSENT_COLUMN:
+            numbers = np.array([parse_number(name) for name in classes.names], np.float64)
+            numbers[np.isnan(numbers)] = 0
+            blank_missing_codes(numbers)
+            is_code = np.isin(self.rows[:, -1], np.flatnonzero(np.isnan(numbers)))
+            self.rows[is_code, -1] = np.nan
+
+    def _make_code_error(self, files: Sequence[CsvFile], place: int, code: float) -> DataError:
+        """Return the question whether a number in the column at `place` is a reading."""
+        name = self._columns.names[place]
+        text = np.format_float_positional(self._dtype(code), trim="-")
+        return RefusedDataError(
+            f"{self._locate_number(files, place, code)}: {text} can be a reading, or a sensor's "
+            "code for none",
+            f"If it is no reading, set {CSV_KEY}.missing_values: [{text}].\n"
+            f"{format_real_values_hint(name)}",
         )
+
+    def _locate_number(self, files: Sequence[CsvFile], place: int, number: float) -> str:
+        """Return the file, line and column of the first cell with a number."""
+        for file in (file for file in files if file.path in self._file_row_counts):
+            for block in file.read_blocks(self._columns, (), self._min_rows_for_truncation):
+                for row in np.flatnonzero(block.rows[:, place].astype(self._dtype) == number):
+                    column = file.locate_columns(self._columns.names)[place]
+                    return file.format_cell_location(block.lines[row], column)
+        return f"column {self._columns.names[place]}"  # the file has changed since it was read
 
     def _check_values(self, file: CsvFile, block: CsvRowBlock) -> None:
         """Raise a DataError for an infinite value, or a missing one unless `missing` is set."""
@@ -707,9 +761,13 @@ class _CsvSplitRows:
         )
         self._warn_about_values(path, series)
         origins = self._fill_missing_cells(path, series, selection, fills_targets)
+        numbers = self._columns.list_screened_positions(settings)
+        has_codes = np.isnan(rows[:, self._feature_count :]).any() or any(
+            np.isnan(rows[:, place]).any() for place in numbers
+        )
         if settings.anomaly_label:
             selection.skip_anomalies(path, np.array(self._is_anomaly, bool))
-        elif settings.missing is None and origins is None and not series:
+        elif settings.missing is None and origins is None and not (series or has_codes):
             return rows, []
         missing = self._find_missing_cells()
         selection.add_skipped_classes(self._skipped_classes)
@@ -722,7 +780,9 @@ class _CsvSplitRows:
 
     def _warn_about_values(self, path: Path, series: Sequence[Array]) -> None:
         """Warn about numbers that may stand for a missing value, and counters that restart."""
-        data_warnings.warn_about_sentinel_values(path, self._columns, self.rows)
+        for place in self._columns.list_screened_positions(self._settings):
+            name = self._columns.names[place]
+            data_warnings.warn_about_isolated_values(path, name, self.rows[:, place])
         if self._window and self._settings.series is None and series:
             data_warnings.warn_about_counter_restart(path, self._columns, self.rows, series[0])
 

@@ -39,6 +39,7 @@ KEYS_WITH_BOARDS = """
 CONVERTED_CSV_KEYS = """
     files delimiter decimal encoding names columns missing_values missing_words na brackets series
     dates rotated sheet long class_from anomaly_label max_gap normal_labels rules filling
+    real_values screening
 """
 """The keys that the reader applies to the rows that a board is given."""
 

@@ -1,0 +1,55 @@
+"""Recognizes the numbers, such as -999, that loggers write in place of a reading."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from hierfl.datastats.wild_values import MIN_DENSE_VALUES, split_off_isolated_values
+from hierfl.numerics.buffers import Array
+
+MISSING_CODES = (-999, -999.25, -999.9, -999.99, -9999, -9999.9, -9999.99, -99999, -999999)
+"""The numbers that are missing values in a column without comparable negative numbers."""
+
+_NINES = (-99, -99.9, -99.99, 999, 999.9, 999.99, 9999, 9999.9, 9999.99, 99999, 999999)
+_REGISTER_LIMITS = (-127, -32768, -32767, -3276.8, 32767, 3276.7, 65535, 6553.5, 2**32 - 1)
+
+DOUBTFUL_CODES = (*MISSING_CODES, *_NINES, *_REGISTER_LIMITS)
+"""The numbers that hierfl asks about if they are far from the rest of their column."""
+
+
+def find_missing_codes(column: Array, lowest_reading: float) -> Array:
+    """Return which cells, [n], have a code four times as negative as any reading, bool [n].
+
+    >>> find_missing_codes(np.array([-999, -9999, 3.0]), lowest_reading=-400).tolist()
+    [False, True, False]
+    """
+    return np.asarray(_is_among(column, MISSING_CODES) & (column < 4 * lowest_reading))
+
+
+def blank_missing_codes(column: Array) -> None:
+    """Replace the `MISSING_CODES` in a column [n] by NaN, unless its other values are like them."""
+    is_code = _is_among(column, MISSING_CODES)
+    if not is_code.any():
+        return
+    readings = np.unique(column[~is_code & np.isfinite(column)])
+    if not len(readings):
+        return
+    lowest = readings[0]
+    if len(readings) < MIN_DENSE_VALUES:  # further readings could be lower
+        lowest -= readings[-1] - readings[0]
+    column[find_missing_codes(column, lowest)] = np.nan
+
+
+def find_doubtful_code(column: Array) -> float | None:
+    """Return a usual fault code that is far from the rest of a column [n], or is all of it."""
+    known = column[np.isfinite(column)]
+    if len(known) and _is_among(known, MISSING_CODES).all():
+        return float(known[0])
+    if not _is_among(known, DOUBTFUL_CODES).any():
+        return None
+    isolated = split_off_isolated_values(known)[0].astype(column.dtype)
+    return next(iter(isolated[_is_among(isolated, DOUBTFUL_CODES)].tolist()), None)
+
+
+def _is_among(column: Array, codes: tuple[float, ...]) -> Array:
+    return np.isin(column, np.array(codes, column.dtype))

@@ -1,0 +1,184 @@
+"""Totals and fault codes are not learnt, and words that identify people stay on their device."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import hierfl
+from hierfl.config import make_config
+from hierfl.config.data_section import Csv
+from hierfl.errors import DataError
+from hierfl.learning.data.dataframes import convert_dataframes
+from hierfl.learning.data.readers.csv_table import read_csv
+from hierfl.learning.data.samples import as_samples
+from hierfl.learning.inference.table_input import TableInput
+from hierfl.scaffold.proposals.column_roles import classify_table_columns
+from hierfl.tables.columns import TableColumns
+from hierfl.tables.csv_file import CsvFile
+from tests.support.suite.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
+
+ROWS = np.random.default_rng(0).integers(10, 30, (40, 3))
+FIRST_NAMES = ["Ana", "Ben", "Cleo", "Dev", "Eli", "Fay"]
+
+
+def write(folder: Path, rows, header: str = "a,b,c") -> Path:
+    lines = [header, *(",".join(map(str, row)) for row in rows), ""]
+    (folder / "rows.csv").write_text("\n".join(lines))
+    return folder / "rows.csv"
+
+
+def read(folder: Path, rows, header: str = "a,b,c", **keys) -> list:
+    write(folder, rows, header)
+    return as_samples(read_csv(Csv(**keys), folder, "none").train).get_batch(slice(None)).tolist()
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [*ROWS, ROWS.sum(0)],
+        [*ROWS, ["Total", *ROWS.sum(0)[1:]]],
+        [*ROWS, ["", ROWS[:, 1].sum(), ""]],
+        [*ROWS, [ROWS[:, 0].mean(), *ROWS.sum(0)[1:]]],
+        [*ROWS[:15], ROWS[:15].sum(0), *ROWS[15:], ROWS[15:].sum(0), ROWS.sum(0)],
+    ],
+    ids=["sums", "label among numbers", "one sum", "mean and sums", "subtotals"],
+)
+def test_totals_are_left_out_in_training_and_in_new_files(tmp_path, rows):
+    assert read(tmp_path, rows) == ROWS.tolist()
+    tables = TableInput(Csv(), lambda _: (TableColumns([*"abc"], {}), ()))
+    for blocks in (tables.read_blocks([tmp_path]), tables.read_new_blocks([tmp_path])):
+        assert [row for block in blocks for row in block.rows.tolist()] == ROWS.tolist()
+
+
+def test_a_total_is_found_below_many_blocks(tmp_path):
+    rows = np.random.default_rng(1).normal(20, 3, (9000, 3))
+    assert len(read(tmp_path, [*rows.round(2), rows.sum(0).round(2)])) == 9000
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [[1, 2, 3], [2, 3, 4], [3, 5, 7]],
+        [[5, 0, 1]] * 30,
+        [[0, 0, 0]] * 30 + [[1, 1, 1]] * 2,
+        [[2**row] * 3 for row in (0, *range(20))],
+        [[row, 999, 9999] for row in range(30)],
+        [[row, -999 + 100 * row, 9999 - 400 * row] for row in range(30)],
+    ],
+    ids=["tiny", "constant", "idle", "doubling", "constant nines", "ordinary nines"],
+)
+def test_ordinary_rows_are_kept(tmp_path, rows):
+    assert read(tmp_path, rows) == rows
+
+
+@pytest.mark.parametrize(
+    ("rows", "place"),
+    [
+        ([*ROWS, [20.5, ROWS[:, 1].sum(), 11.5]], "line 42, column b"),
+        ([ROWS.sum(0), *ROWS], "line 2, column a"),
+        ([*ROWS[:9], [20, 9999, 20], *ROWS[9:]], "line 11, column b: 9999"),
+        ([*ROWS[:9], [20, 20, -3276.8], *ROWS[9:]], "line 11, column c: -3276.8"),
+    ],
+)
+def test_a_doubtful_number_is_a_question(tmp_path, rows, place):
+    with pytest.raises(DataError, match=f"rows.csv, {place}") as caught:
+        read(tmp_path, rows)
+    assert "data.dataset.csv.real_values" in caught.value.hint
+    assert len(read(tmp_path, rows, real_values=[*"abc"])) == 41
+
+
+def test_a_negative_code_is_a_missing_value(tmp_path):
+    rows = [*ROWS, [11, -999, 12]]
+    assert read(tmp_path, rows) == ROWS.tolist()
+    assert read(tmp_path, rows, missing="previous")[-1] == [11, ROWS[-1, 1], 12]
+    assert read(tmp_path, rows, real_values="b")[-1] == [11, -999, 12]
+    write(tmp_path, [[1, 0], [2, 1], [3, -999], [4, 1]], "a,y")
+    assert read_csv(Csv(target="y"), tmp_path, "classes").labels == ["0", "1"]
+
+
+@pytest.mark.medium
+@pytest.mark.xfail(reason="the predictor does not pass its settings to `TableColumns.from_facts`")
+@allow_warnings(NO_BETTER_THAN_BASELINE)
+def test_a_model_answers_a_code_like_an_empty_cell(tmp_path):
+    (tmp_path / "pi").mkdir()
+    write(tmp_path / "pi", [*ROWS, [11, -999, 12]])
+    data = {
+        "root": f"{tmp_path}/{{name}}",
+        "dataset": {"csv": {"target": "c", "missing": "mean"}},
+        "partition": {"kind": "own"},
+        "validation": 0.2,
+    }
+    topology = {"task": "regression", "model": "linear", "data": data, "algorithm": {"rounds": 1}}
+    topology["edges"] = [{"name": "east", "devices": ["pi"]}]
+    run = hierfl.run(topology, runtime="memory", out=tmp_path / "run", progress=False)
+    answers = hierfl.load_model(run.folder).predict({"a": [20, 20], "b": [-999, None]})
+    assert np.isfinite(answers[0]) and answers[0] == answers[1]
+
+
+def test_a_stored_run_keeps_all_its_rows_and_columns(tmp_path):
+    stored = {"format": 8, "data": {"root": "data", "dataset": {"csv": {}}}}
+    config = make_config(stored | {"edges": [{"name": "east", "devices": 1}]})
+    numbers = np.vstack([ROWS, [11, -999, 12]])
+    write(tmp_path, [[*row, "Ana"] for row in (*numbers, numbers.sum(0))], "a,b,c,name")
+    data = read_csv(config.data.dataset.csv, tmp_path, "none")
+    assert len(as_samples(data.train)) == 42 and data.categories == {"name": ("Ana",)}
+
+
+def write_words(folder: Path, column: str, words: list[str]) -> pd.DataFrame:
+    table = pd.DataFrame({column: words * 4, "pulse": np.arange(4 * len(words)) % 7})
+    table.to_csv(folder / "rows.csv", index=False)
+    return table
+
+
+@pytest.mark.parametrize(
+    ("column", "words"),
+    [
+        ("name", ["Ana Lindqvist"]),
+        ("FirstName", FIRST_NAMES[:2]),
+        ("patient", [name.lower() for name in FIRST_NAMES]),
+        ("who", [f"Lindqvist, {name}" for name in FIRST_NAMES]),
+        ("contact", ["ana@example.org", "none"]),
+        ("patient_id", ["xa", "xb"]),
+        ("ref", ["MRN-004211", "MRN-093002", "MRN-771003"]),
+        ("code", [f"P{number:03}" for number in range(25)]),
+        ("doctor's notes", ["ok", "lives with her sister"]),
+    ],
+)
+def test_identifying_words_are_neither_categories_nor_classes(tmp_path, column, words):
+    table = write_words(tmp_path, column, words)
+    for keys in ({}, {"features": [column]}, {"target": column}):
+        with pytest.raises(DataError, match="would be sent to all nodes") as caught:
+            read_csv(Csv(**keys), tmp_path, "classes")
+        assert words[-1] not in caught.value.message.removeprefix(str(tmp_path))
+        read_csv(Csv(**keys, categories=[column]), tmp_path, "classes")
+    for split in (table, (table[["pulse"]], table[column])):
+        with pytest.raises(DataError, match="would be sent to all nodes"):
+            convert_dataframes(hierfl.Data(split))
+    roles = classify_table_columns(tmp_path, [CsvFile(tmp_path / "rows.csv", Csv())])
+    assert roles.features == ["pulse"] and not roles.classes
+
+
+@pytest.mark.parametrize(
+    ("column", "words"),
+    [
+        ("weather", ["Light Rain", "Heavy Rain", "Partly Cloudy", "Clear Sky", "Light Snow"]),
+        ("home", ["New York", "Ohio", "Texas", "North Dakota", "Utah", "Iowa"]),
+        ("product_name", ["Green Tea", "Black Tea"]),
+        ("Name", ["Iris-setosa", "Iris-virginica"]),
+        ("customer", ["New", "Returning"]),
+        ("address", ["U", "R"]),
+        ("sensor_id", ["S1", "S2", "S3"]),
+        ("income", ["10000-19999", "20000-29999", "30000-39999"]),
+        ("q1", ["Neither agree nor disagree", "Strongly agree", "Agree"]),
+    ],
+)
+def test_ordinary_words_are_categories_and_classes(tmp_path, column, words):
+    write_words(tmp_path, column, words)
+    assert {*read_csv(Csv(), tmp_path, "none").categories[column]} == {*words}
+    assert {*read_csv(Csv(target=column), tmp_path, "classes").labels} == {*words}
+    roles = classify_table_columns(tmp_path, [CsvFile(tmp_path / "rows.csv", Csv())])
+    assert column in roles.features
