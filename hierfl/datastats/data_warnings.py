@@ -49,7 +49,7 @@ def describe_duplicate_data(marks: Mapping[str, Iterable[bytes]]) -> list[str]:
 
     >>> (warning,) = describe_duplicate_data({"pi-1": [b"x"], "pi-2": [b"y"], "pi-3": [b"x"]})
     >>> warning.partition(":")[0]
-    'pi-1, pi-3 have the same data, so each is tested on what others learn'
+    'pi-1, pi-3 have the same data, so these count more than once'
     """
     holders: dict[bytes, list[str]] = {}
     for name, found in marks.items():
@@ -57,7 +57,7 @@ def describe_duplicate_data(marks: Mapping[str, Iterable[bytes]]) -> list[str]:
             holders.setdefault(mark, []).append(name)
     groups = dict.fromkeys(tuple(names) for names in holders.values() if len(names) > 1)
     return [
-        f"{join_names(names)} have the same data, so each is tested on what others learn: does "
+        f"{join_names(names)} have the same data, so these count more than once: does "
         "data.root lack {name}?"
         for names in groups
     ]

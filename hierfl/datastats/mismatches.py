@@ -18,6 +18,12 @@ MIN_UNIT_FACTOR = 6.0
 Another place or season can cause a smaller factor, so km/h against m/s (3.6) goes unnoticed.
 """
 
+MAX_WIDTH_RATIO = 4 / 3
+"""The largest ratio between the widths of two ranges that count as the same range."""
+
+MIN_SAMPLES_FOR_UNIT = 100
+"""Fewer samples do not show a column's range well enough to refuse its unit."""
+
 MIN_STUCK_ROWS = 64
 """A working sensor may repeat a value for a while, so fewer equal rows cause no warning."""
 
@@ -91,6 +97,24 @@ def describe_other_unit(
         if (factor := _measure_factor(larger, smaller)) >= min_factor:
             return f"about {float(f'{factor:.1g}'):g} times {word}"
     return ""
+
+
+def is_converted_range(found: ColumnRange, usual: ColumnRange) -> bool:
+    """Return whether a factor of 1000 or another temperature scale makes two ranges the same.
+
+    Both the middle and the width must fit, which readings that merely differ hardly ever do.
+    """
+    conversions = [(factor, 0.0) for factor in (1e-6, 1e-3, 1e3, 1e6)]
+    if _describe_temperature_scales(found, usual) and not usual.contains(found.low):
+        for (own_factor, own_offset), (factor, offset) in permutations(
+            _TEMPERATURE_SCALES.values(), 2
+        ):
+            conversions.append((factor / own_factor, offset - own_offset * factor / own_factor))
+    return any(
+        abs(found.middle * factor + offset - usual.middle) < usual.width / 4
+        and usual.width / MAX_WIDTH_RATIO < found.width * factor < usual.width * MAX_WIDTH_RATIO
+        for factor, offset in conversions
+    )
 
 
 def _describe_temperature_scales(found: ColumnRange, usual: ColumnRange) -> str:

@@ -8,24 +8,28 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import reduce
-from itertools import pairwise
+from itertools import pairwise, product
 from operator import or_
 from statistics import median_low
 
 import numpy as np
 
 from hierfl.config import Config
+from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.datastats.class_order import describe_own_class_order
 from hierfl.datastats.facts import OTHER_NODES_LABEL, Facts, FeatureMoments
 from hierfl.datastats.mismatches import (
     MAX_NAMED,
+    MIN_SAMPLES_FOR_UNIT,
     describe_other_unit,
     find_swapped_columns,
     find_usual_ranges,
     format_time_step,
+    is_converted_range,
     is_stuck,
     name_numeric_targets,
 )
+from hierfl.datastats.name_matching import ABSENT_COLUMN, match_column_names
 from hierfl.datastats.profile import (
     ColumnRange,
     ColumnRanges,
@@ -33,7 +37,11 @@ from hierfl.datastats.profile import (
     is_same_time_step,
     select_ranges,
 )
+from hierfl.errors import RefusedDataError
 from hierfl.units import join_names
+
+MAX_COMPARED = 20
+"""The number of each group's nodes whose ranges are compared in pairs."""
 
 RESAMPLING_REMEDY = "record or resample all files at one rate"
 
@@ -45,6 +53,9 @@ def describe_mismatched_nodes(config: Config, facts: Mapping[str, Facts]) -> lis
         config: the configuration.
         facts: the summaries of devices, or of a parent's children, by name. Of two groups of nodes
             that disagree, the smaller is reported; of equal groups, the later.
+
+    Raises:
+        DataError: if a node's table has the range of another node's table in another unit.
     """
     if len(facts) < 2 or not any(summary.profile for summary in facts.values()):
         return []
@@ -62,6 +73,8 @@ def describe_mismatched_nodes(config: Config, facts: Mapping[str, Facts]) -> lis
         }
         for column in columns
     }
+    for column, column_ranges in by_column.items():
+        _check_unit(config, column, column_ranges, facts, column in targets)
     warnings = (
         _describe_time_steps(facts),
         swap_warning,
@@ -187,6 +200,42 @@ def _describe_stuck_sensors(
     )
 
 
+def _check_unit(
+    config: Config,
+    column: str,
+    ranges: Mapping[str, ColumnRange],
+    facts: Mapping[str, Facts],
+    is_target: bool,
+) -> None:
+    """Raise a DataError if converting a column's unit gives some nodes the range of the others."""
+    csv = config.data.dataset.csv
+    if csv is None or not csv.is_screened or _has_real_values(config, column):
+        return
+    if config.data.standardize == "device" and not is_target:
+        return
+    known = {node: ranges[node] for node in ranges if facts[node].examples >= MIN_SAMPLES_FOR_UNIT}
+    usual, *others = _group_by_unit(known)
+    for group in others:
+        pairs = product(group[:MAX_COMPARED], usual[:MAX_COMPARED])
+        if any(is_converted_range(known[node], known[other]) for node, other in pairs):
+            remedy = "Convert the data to one unit"
+            if not is_target:
+                remedy += ", or set data.standardize: device"
+            if finding := _describe_unit_group(column, known, group, usual):
+                raise RefusedDataError(
+                    finding,
+                    f"{remedy}.\nIf the readings really differ so, set "
+                    f"data.dataset.csv.real_values: [{format_inline_value(column)}].",
+                )
+
+
+def _has_real_values(config: Config, column: str) -> bool:
+    csv = config.data.dataset.csv
+    return csv is not None and ABSENT_COLUMN not in match_column_names(
+        [column], csv.real_values or ()
+    )
+
+
 def _describe_units(
     config: Config, by_column: Mapping[str, Mapping[str, ColumnRange]], targets: Sequence[str]
 ) -> str:
@@ -194,6 +243,7 @@ def _describe_units(
         (column, text)
         for column in sorted(by_column, key=lambda column: column not in targets)
         if column in targets or config.data.standardize != "device"
+        if not _has_real_values(config, column)
         for text in _describe_unit_groups(column, by_column[column])
     ]
     if not findings:
@@ -205,7 +255,26 @@ def _describe_units(
 
 
 def _describe_unit_groups(column: str, ranges: Mapping[str, ColumnRange]) -> Iterator[str]:
-    """Describe each group of nodes that has another unit in a column than the largest group.
+    """Describe each group of nodes that has another unit in a column than the largest group."""
+    usual, *others = _group_by_unit(ranges)
+    return filter(None, (_describe_unit_group(column, ranges, group, usual) for group in others))
+
+
+def _describe_unit_group(
+    column: str, ranges: Mapping[str, ColumnRange], group: Sequence[str], usual: Sequence[str]
+) -> str:
+    """Describe how a column's unit at the nodes `group` differs from the nodes `usual`, or ""."""
+    found, expected = (reduce(or_, (ranges[node] for node in nodes)) for nodes in (group, usual))
+    if not (unit := describe_other_unit(found, expected)):
+        return ""
+    return (
+        f"{column!r} at {join_names(sorted(group), MAX_NAMED)} is {unit}, compared with "
+        f"{join_names(sorted(usual), 1)}"
+    )
+
+
+def _group_by_unit(ranges: Mapping[str, ColumnRange]) -> list[list[str]]:
+    """Return the groups of nodes that seem to have one unit in a column, the largest first.
 
     Only neighbours in size are compared: if there are nodes of all sizes in between, a node with
     small values and a node with large values merely differ. So do constants, such as the altitude
@@ -219,16 +288,9 @@ def _describe_unit_groups(column: str, ranges: Mapping[str, ColumnRange]) -> Ite
         if describe_other_unit(ranges[node], ranges[previous]):
             groups.append([])
         groups[-1].append(node)
-    if len(groups) < 2:
-        return
-    groups.sort(key=lambda group: (-len(group), min(places[node] for node in group)))
-    usual, *others = (reduce(or_, (ranges[node] for node in group)) for group in groups)
-    for group, found in zip(groups[1:], others, strict=True):
-        if unit := describe_other_unit(found, usual):
-            yield (
-                f"{column!r} at {join_names(sorted(group), MAX_NAMED)} is {unit}, compared with "
-                f"{join_names(sorted(groups[0]), 1)}"
-            )
+    if len(groups) > 1:
+        groups.sort(key=lambda group: (-len(group), min(places[node] for node in group)))
+    return groups
 
 
 def _join_findings(findings: Sequence[str]) -> str:

@@ -16,6 +16,7 @@ from hierfl.datastats.facts import Facts, FeatureMoments, merge_facts
 from hierfl.datastats.node_comparison import describe_mismatched_nodes, describe_own_mismatch
 from hierfl.datastats.profile import ColumnRange, DataProfile, measure_ranges, measure_time_step
 from hierfl.datastats.summed_facts import merge_as_secure_sum, strip_statistics
+from hierfl.errors import DataError
 from hierfl.learning.inference.input_checker import InputChecker
 from hierfl.learning.inference.saved_model import load_model
 from hierfl.learning.training.node_data import load_node_data
@@ -136,6 +137,24 @@ def test_homes_of_all_sizes_and_climates_merely_differ() -> None:
     assert not describe_mismatched_nodes(configure(), nodes)
 
 
+@pytest.mark.parametrize(
+    "fault", ["1000 times smaller", *(name for name in FAULTS if "Celsius" in name)]
+)
+def test_a_table_in_another_unit_is_refused_unless_it_is_short(fault: str) -> None:
+    config = configure(data={"dataset": {"csv": {}}, "root": "data/{name}"})
+    nodes = {"a": summarize(make_log(0)), "d": summarize(make_log(7, fault))}
+    with pytest.raises(DataError, match=f"at d is .*{fault}"):
+        describe_mismatched_nodes(config, nodes)
+    assert describe_mismatched_nodes(config, nodes | {"d": replace(nodes["d"], examples=3)})
+
+
+def test_a_hotter_room_and_a_larger_machine_are_not_refused() -> None:
+    config = configure(data={"dataset": {"csv": {}}, "root": "data/{name}"})
+    log = make_log(7)
+    other = log | {"heat": log["heat"] + 43, "watts": log["watts"] * 300}
+    describe_mismatched_nodes(config, {"a": summarize(make_log(0)), "d": summarize(other)})
+
+
 def test_with_secure_sums_only_the_device_learns_of_its_unit(project: None) -> None:
     write_log("data/c/log.csv", make_log(2, "100 times larger"))
     Path("t.yaml").write_text(TOPOLOGY + "weights: equal\nprivacy: {kind: secure-sum}")
@@ -201,13 +220,16 @@ def test_anomalies_are_no_other_unit(caplog: pytest.LogCaptureFixture) -> None:
     [
         ("stuck", "data.dataset.csv.features", "[air,watts]"),
         ("Kelvin instead of Celsius", "data.standardize", "device"),
+        ("Fahrenheit instead of Celsius", "data.dataset.csv.real_values", "[heat]"),
     ],
 )
-def test_the_remedy_of_a_warning_ends_it(
+def test_the_remedy_of_a_warning_or_a_refusal_ends_it(
     hierfl: Run, project: None, fault: str, key: str, value: str
 ) -> None:
     write_log("data/a/log.csv", make_log(0, fault))
-    text = " ".join(hierfl("validate", "t.yaml").out.split())
+    first = hierfl("validate", "t.yaml")
+    assert first.code == 2 * (fault != "stuck")
+    text = " ".join((first.out + first.err).split())
     assert fault in text
     assert key in text
     result = hierfl("validate", "t.yaml", "--set", f"{key}={value}")
