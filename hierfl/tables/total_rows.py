@@ -201,4 +201,4 @@ class TotalRowFinder:
 
 
 def _are_close(values: Array, expected: Array, share: float) -> Array:
-    return np.asarray(abs(values - expected) <= share * abs(expected))
+    return np.asarray(np.isfinite(values) & (abs(values - expected) <= share * abs(expected)))

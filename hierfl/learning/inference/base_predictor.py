@@ -64,7 +64,7 @@ class BasePredictor(ABC):
         self.threshold: float | None = None
         self.recent_past: RecentPast | None = None
         self.checker = InputChecker(facts)
-        self.columns = TableColumns.from_facts(facts)
+        self.columns = TableColumns.from_facts(facts, self.csv_settings)
         self._indicated_columns = facts.indicated_columns
         self._known_incomplete = {*self._indicated_columns, *(self.csv_settings.optional or ())}
         self._reported_category_counts = {

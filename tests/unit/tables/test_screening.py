@@ -101,7 +101,6 @@ def test_a_negative_code_is_a_missing_value(tmp_path):
 
 
 @pytest.mark.medium
-@pytest.mark.xfail(reason="the predictor does not pass its settings to `TableColumns.from_facts`")
 @allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_a_model_answers_a_code_like_an_empty_cell(tmp_path):
     (tmp_path / "pi").mkdir()

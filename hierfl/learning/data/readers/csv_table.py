@@ -684,7 +684,7 @@ class _CsvSplitRows:
             for block in file.read_blocks(self._columns, (), self._min_rows_for_truncation):
                 for row in np.flatnonzero(block.rows[:, place].astype(self._dtype) == number):
                     column = file.locate_columns(self._columns.names)[place]
-                    return file.format_cell_location(block.lines[row], column)
+                    return file.format_cell_location(block.lines[int(row)], column)
         return f"column {self._columns.names[place]}"  # the file has changed since it was read
 
     def _check_values(self, file: CsvFile, block: CsvRowBlock) -> None:
