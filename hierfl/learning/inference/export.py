@@ -27,6 +27,7 @@ from hierfl.learning.inference.export_description import (
     describe_exported_weights,
     describe_scores_graph,
 )
+from hierfl.learning.inference.export_trial import check_exported_folder
 from hierfl.learning.inference.onnx_model import ONNX_SCORES_FILE
 from hierfl.learning.inference.output_units import (
     UnstandardizingModel,
@@ -177,6 +178,7 @@ def _export_folder(
     for path, file in files.items():
         (destination / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(file, destination / path)
+    check_exported_folder(destination, config, run.folder)
     if not run.facts.columns or run.facts.encoding or lacks_scaling:
         return
     if missing := [package for package in ONNX_EXPORT_PACKAGES if find_spec(package) is None]:
