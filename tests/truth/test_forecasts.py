@@ -178,6 +178,7 @@ def test_several_targets_of_alternating_series_are_evaluated_as_they_are_predict
     train(keys, rounds=3)
     model = hierfl.load_model("run", best=False)
     errors = [model.predict(tank)[31:-2] - np.c_[tank["other"], tank["y"]][33:] for tank in tanks]
+    Path("run/checkpoints/pi-0.trained").unlink()  # so that all rows count
     run_command("evaluate", "run", "--last", "--data", "data/pi-0")
     reported = float(re.findall(r"mae ([\d.]+)", capsys.readouterr().out)[-1])
     assert reported == pytest.approx(np.abs(errors).mean(), rel=1e-3)

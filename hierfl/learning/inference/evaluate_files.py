@@ -8,6 +8,9 @@ from dataclasses import replace
 from inspect import signature
 from pathlib import Path
 
+import numpy as np
+import torch
+
 from hierfl.config import CLOUD, Config
 from hierfl.config.data_section import Dataset, Npz
 from hierfl.datastats.facts import Facts
@@ -45,6 +48,7 @@ from hierfl.learning.training.evaluation import (
 )
 from hierfl.learning.training.node_data import (
     NodeData,
+    convert_tables,
     convert_to_samples,
     load_node_data,
     make_node,
@@ -53,6 +57,7 @@ from hierfl.learning.training.node_data import (
 )
 from hierfl.learning.training.target_kinds import adopt_soft_targets, summarize_samples
 from hierfl.learning.training.tasks import Task, choose_sample_form, has_own_method
+from hierfl.learning.training.trained_samples import drop_learnt_cloud_samples, find_learnt_samples
 
 log = logging.getLogger(__name__)
 
@@ -66,15 +71,22 @@ def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -
         out: the path of a CSV file or a workbook with a row per sample; None: no file.
 
     Returns:
-        The metrics; empty if the samples have no targets.
+        The metrics on the samples that the model has not learnt; empty if the samples have no
+        targets. If the model has learnt all samples, each name begins with `train_`.
 
     Raises:
         HierflError: for a failure that the user can correct.
     """
     check_output_is_not_input(out, [] if data is None else [data])
-    samples, targets = (
-        _load_cloud_samples(run) if data is None else load_samples_from_path(run, data)
-    )
+    samples: SampleSet
+    if data is None:
+        samples, targets = _load_cloud_samples(run)
+        is_learnt = np.zeros(len(samples), bool)
+    else:
+        loaded, source, targets = _read_path(run, data, targets=True)
+        unprepared = loaded.require_train_samples()
+        samples = prepare_samples(run.task.config, loaded, unprepared, run.facts)
+        is_learnt = find_learnt_samples(run.config, run.folder / run.file, source, unprepared)
     model = run.flat()
     if out is not None and run.predictor.recent_past:
         if data is None:
@@ -93,7 +105,16 @@ def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -
     batch_size = choose_evaluation_batch_size(run.config.algorithm.min_batch_size)
     if data is None:
         batch_size = choose_central_batch_size(run.config)
-    return evaluate_model(run.task, model, samples.drop_short_batch(), batch_size)
+    prefix = ""
+    if is_learnt.all():
+        log.warning("the model has learnt all these samples: for its score, give new ones")
+        prefix = "train_"
+    elif is_learnt.any():
+        log.warning("the metrics leave out %d samples that the model has learnt", is_learnt.sum())
+        unseen = unprepared.take_subset(torch.from_numpy(np.flatnonzero(~is_learnt)))
+        samples = prepare_samples(run.task.config, loaded, unseen, run.facts)
+    metrics = evaluate_model(run.task, model, samples.drop_short_batch(), batch_size)
+    return {prefix + name: value for name, value in metrics.items()}
 
 
 def _load_cloud_samples(run: SavedModel) -> tuple[SampleSet, bool]:
@@ -103,6 +124,7 @@ def _load_cloud_samples(run: SavedModel) -> tuple[SampleSet, bool]:
         where = "a model folder"
     else:
         loaded = load_node_data(run.config, CLOUD)
+        loaded = drop_learnt_cloud_samples(run.config, run.folder / run.file, loaded)
         for remark in loaded.remarks:
             if remark not in loaded.logged_remarks:
                 log.warning("%s", remark)
@@ -127,6 +149,13 @@ def load_samples_from_path(
         path: a file or a folder.
         targets: whether to read the targets of tables and arrays, if the files have them.
     """
+    loaded, _, targets = _read_path(run, path, targets)
+    samples = loaded.require_train_samples()
+    return prepare_samples(run.task.config, loaded, samples, run.facts), targets
+
+
+def _read_path(run: SavedModel, path: Path, targets: bool) -> tuple[NodeData, Data, bool]:
+    """Return a path's samples as `train`, these before transforms, and if they have targets."""
     if not path.exists():
         raise ConfigError("--data", f"{path} does not exist")
     require_device_scaling(run.folder, run.config)
@@ -146,13 +175,15 @@ def load_samples_from_path(
             and run.facts.class_names
         ):
             data = replace(data, labels=classes.names)
-    data = convert_to_samples(config, data, run.facts)
+    source = convert_tables(data, has_text_encoder=config.data.encoder is not None)
+    data = convert_to_samples(config, source, run.facts)
+    if source.test is not None:
+        source = replace(source, train=source.test, groups=None)
     samples = data.train if data.test is None else data.test
     if not len(samples):
         raise DataError(f"{path}: there are no samples")
     check_samples_match_model(run, data, samples, path, run.task.targets if targets else "none")
-    loaded = NodeData(run.task, samples, None, run.facts, data)
-    return prepare_samples(config, loaded, samples, run.facts), targets
+    return NodeData(run.task, samples, None, run.facts, data), source, targets
 
 
 def check_samples_match_model(

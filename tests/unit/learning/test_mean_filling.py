@@ -102,7 +102,7 @@ def test_files_without_some_columns_are_learnt_and_answered(model):
         _, scores = next(scorer.score_files([file], follow))
         np.testing.assert_allclose(scores["prediction"], expected, 1e-5)
     error = np.abs(expected - values[:, 0] / 10).mean()
-    assert evaluate_saved_model(model, file, None)["mae"] == pytest.approx(error, 1e-4)
+    assert evaluate_saved_model(model, file, None)["train_mae"] == pytest.approx(error, 1e-4)
 
 
 def test_a_value_may_be_missing_only_in_new_rows(model, caplog):

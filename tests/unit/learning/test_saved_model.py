@@ -18,6 +18,7 @@ from hierfl.learning.data.datasets import load_builtin_dataset
 from hierfl.learning.inference.evaluate_files import evaluate_saved_model
 from hierfl.learning.inference.export import export_model
 from hierfl.learning.inference.saved_model import load_model
+from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.setup import build_flat_model
 from hierfl.learning.training.warm_start import WarmStart
 from tests.unit.conftest import Run
@@ -141,7 +142,7 @@ def test_values_are_predicted_in_their_own_unit_with_and_without_targets(hierfl:
     assert np.allclose(outputs * targets.deviation() + targets.mean, said, rtol=1e-3)
     code, out, _ = hierfl("evaluate", "run", "--data", "data/pi-1/1.csv")
     metric_values = dict(line.split() for line in out.splitlines())
-    assert float(metric_values["r2"]) > 0.99 and float(metric_values["mae"]) < 2
+    assert float(metric_values["train_r2"]) > 0.99 and float(metric_values["train_mae"]) < 2
 
 
 @pytest.mark.medium
@@ -356,9 +357,11 @@ def test_a_devices_model_has_the_loss_of_its_run(hierfl: Run) -> None:
         write_csv(Path(f"data/pi-{number}/log.csv"), "heat,used", rows[number - 1])
     Path("t.yaml").write_text(ENERGY + "loss: {error: absolute}\nadapt: {steps: 2}")
     assert hierfl("run", "t.yaml", "--set=data.validation=0.2", *SHORT).code == 0
-    for name in (None, "pi-1"):
+    held_out = load_node_data(load_run("run").config, "pi-1").test.get_batch(slice(None))
+    inputs, targets = (part.numpy() for part in held_out)
+    for name in (None, "pi-1"):  # of the device's file, only the rows that were not learnt count
         model = load_model("run", name=name)
-        error = np.abs(model.predict(rows[0, :, :1]) - rows[0, :, 1]).mean()
+        error = np.abs(model.predict(inputs).ravel() - targets.ravel()).mean()
         loss = evaluate_saved_model(model, Path("data/pi-1"), None)["loss"]
         assert loss == pytest.approx(error / rows[..., 1].std(), rel=0.02)
 
