@@ -657,8 +657,8 @@ class App(ConfigSection):
         edge_rounds: the rounds of an edge for each round of the cloud.
         edge_mode: with `relay`, the ServerApp sees the devices, and edges average models only where
             that gives the same result. `average` is like `relay`, but edges always average. With
-            `strategy`, the ServerApp sees the edges, which run a strategy; null: `strategy` if the
-            app supports it, else `relay`.
+            `strategy`, the ServerApp sees the edges, which run a strategy; null: `relay`, unless
+            the edges have a strategy or several rounds.
         compress: whether models are compressed as by `Compressed`, without a change of the app.
         one_bit: whether models are compressed as by `OneBit`, which is coarse, and can multiply the
             error of a regression. Compare the result once with a run that uses `compress`.
