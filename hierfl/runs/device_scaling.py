@@ -7,14 +7,10 @@ of the cloud and the edges have the mean and deviation of all data, which no dev
 from __future__ import annotations
 
 import json
-import logging
 from contextlib import suppress
 from pathlib import Path
 
-from hierfl.config import Config
 from hierfl.file_names import RunFiles
-
-log = logging.getLogger(__name__)
 
 POOLED_SCALING_KEY = "lacks_device_scaling"
 """The key that marks such a model in `model.json`."""
@@ -29,18 +25,6 @@ NO_THRESHOLD_WARNING = (
 )
 
 
-def lacks_device_scaling(folder: Path, config: Config) -> bool:
-    """Return whether a saved model lacks the input standardization that it was trained with.
-
-    With `data.standardize: device`, each device uses its own mean and standard deviation. Only a
-    device's own model folder stores those; other folders have the values of all devices together.
-    """
-    if config.data.standardize != "device":
-        return False
-    # Only the configuration of a run folder has the partition.
-    return config.scales_per_device or has_pooled_scaling(folder)
-
-
 def has_pooled_scaling(folder: Path) -> bool:
     """Return whether a model folder is marked with `POOLED_SCALING_KEY`."""
     with suppress(OSError, ValueError):
@@ -48,14 +32,3 @@ def has_pooled_scaling(folder: Path) -> bool:
             json.loads((folder / RunFiles.DESCRIPTION).read_bytes()).get(POOLED_SCALING_KEY)
         )
     return False
-
-
-def warn_of_missing_scaling(folder: Path, config: Config) -> None:
-    """Warn if a saved model lacks the per-device input standardization used in training."""
-    if lacks_device_scaling(folder, config):
-        log.warning(
-            "%s was trained with data.standardize: device, but has only the mean and deviation of "
-            "all devices together, so its answers can be far worse than the run's metrics. %s",
-            folder,
-            DEVICE_MODEL_HINT,
-        )
