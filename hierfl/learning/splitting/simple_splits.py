@@ -6,8 +6,6 @@ windows are recordings or forecasts.
 
 from __future__ import annotations
 
-import logging
-
 import numpy as np
 import torch
 
@@ -19,8 +17,6 @@ from hierfl.learning.splitting.groups import SampleGroups, group_by_identity, gr
 from hierfl.learning.splitting.hold_out import SplitSides, hold_out_groups, keep_all_for_training
 from hierfl.numerics.rng import make_keyed_generator
 
-log = logging.getLogger(__name__)
-
 _VALIDATION_RNG_STREAM = 0x76616C69  # separates these random numbers from others with the same seed
 
 
@@ -31,15 +27,6 @@ def split_as_stable(config: Config, samples: SampleArrangement) -> tuple[SampleG
         return groups, hold_out_groups(groups)
     groups = group_by_recording(config, samples.layout, samples.identities, samples.classes)
     return groups, hold_out_groups(groups, samples.layout)
-
-
-def warn_if_shuffled_anew(config: Config) -> None:
-    """Warn if a run with `data.split: shuffled` continues another run."""
-    if config.repeat is not None or config.start_from is not None:
-        log.warning(
-            "data.split is shuffled: when the data grow, a run is tested on samples "
-            "that the last one has learnt. Set data.split: groups"
-        )
 
 
 def split_as_shuffled(

@@ -29,7 +29,7 @@ from hierfl.datastats.facts import (
 from hierfl.datastats.name_matching import match_column_names
 from hierfl.datastats.node_comparison import describe_mismatched_nodes
 from hierfl.datastats.summed_facts import merge_as_secure_sum
-from hierfl.errors import ConfigError, DataError, HierflError
+from hierfl.errors import ConfigError, DataError, HierflError, RefusedDataError
 from hierfl.learning.data.constant_features import (
     remove_merged_rounding_variance,
     remove_rounding_variance,
@@ -327,6 +327,8 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
         raise UserCodeError(
             error.message, f"{MISSING_ROOT_HINT_PREFIX}, {node.root}, does not exist."
         ) from error
+    except RefusedDataError as error:
+        raise RefusedDataError(f"{error_prefix}: {error.message}", error.hint) from error
     except DataError as error:
         raise DataError(f"{error_prefix}: {error.message}", error.hint) from error
     except OSError as error:  # from a reader; the user's code raises UserCodeErrors

@@ -16,6 +16,7 @@ from hierfl.learning.data.dataframes import convert_dataframes
 from hierfl.learning.data.readers.csv_table import read_csv
 from hierfl.learning.data.samples import as_samples
 from hierfl.learning.inference.table_input import TableInput
+from hierfl.learning.training.node_data import load_node_data
 from hierfl.scaffold.proposals.column_roles import classify_table_columns
 from hierfl.tables.columns import TableColumns
 from hierfl.tables.csv_file import CsvFile
@@ -125,6 +126,15 @@ def test_a_stored_run_keeps_all_its_rows_and_columns(tmp_path):
     write(tmp_path, [[*row, "Ana"] for row in (*numbers, numbers.sum(0))], "a,b,c,name")
     data = read_csv(config.data.dataset.csv, tmp_path, "none")
     assert len(as_samples(data.train)) == 42 and data.categories == {"name": ("Ana",)}
+
+
+def test_a_run_with_names_ends_with_exit_code_2(tmp_path):
+    write_words(tmp_path, "name", FIRST_NAMES)
+    data = {"root": str(tmp_path), "dataset": {"csv": {"target": "pulse"}}}
+    config = make_config({"data": data, "edges": [{"name": "east", "devices": 1}]})
+    with pytest.raises(DataError, match="column name has names") as caught:
+        load_node_data(config)
+    assert caught.value.exit_code == 2
 
 
 def write_words(folder: Path, column: str, words: list[str]) -> pd.DataFrame:
