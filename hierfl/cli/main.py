@@ -210,7 +210,7 @@ def hierfl(
 
     Example: hierfl run --set algorithm.rounds=5
 
-    Example: hierfl flower run my-app --nodes 4 --edges 2 --edge-mode relay --compress
+    Example: hierfl flower run my-app --nodes 4 --edges 2 --compress
     """
     install_interrupt_handlers()
     raise_open_file_limit()

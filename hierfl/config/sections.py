@@ -509,8 +509,8 @@ class Repeat(ConfigSection):
     Attributes:
         every: the time from the start of one run to the start of the next, such as 24h.
         at: a time of day by the cloud's clock, such as "03:00".
-        accept_worse: whether the model of a run replaces the last one even if its `evaluate.metric`
-            is worse on the held-out data.
+        accept_worse: whether the model of a run replaces the last one even if it was not shown to
+            be as good on all that the last one knows.
         keep: before each run, all but this many earlier runs are deleted, except the one whose
             model is in use; null: all runs are kept.
     """

@@ -109,7 +109,8 @@ class ModelKeeper:
         """
         if outcome is Outcome.NOT_IMPROVED:
             log.warning(
-                "the model of this run is worse than the last one, which stays: %s", self._folder
+                "this run's model was not shown to be as good as the last one, which stays: %s",
+                self._folder,
             )
         elif outcome is Outcome.HELD:
             shutil.rmtree(self._download, ignore_errors=True)

@@ -94,4 +94,6 @@ def test_what_0_12_0_stores_of_a_topology_means_that_topology(
         config = load_config(None, settings)
         header = migrate_checkpoint_header({"config": values}, stored_format=3)
         assert header["config"] == collect_run_values(config), settings
+        if config.data.dataset.csv is not None:  # a stored run keeps the rows of its tables
+            config = load_config(None, [*settings, "data.dataset.csv.screening=none"])
         assert read_config(run_config) == config == read_config(deployed_topology), settings

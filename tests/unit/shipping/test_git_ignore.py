@@ -7,11 +7,13 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 
 from hierfl.config import Config, load_config
 from hierfl.deploy.containers.user_files import MountedUserFiles
 from hierfl.errors import ConfigError
 from hierfl.runs.code_record import hash_user_sources
+from hierfl.runs.model_folder import replace_model_folder
 from hierfl.shipping.data_files import list_data_files
 from hierfl.shipping.file_rules import FileRules
 from hierfl.shipping.git_ignore import GitIgnoreRules
@@ -181,3 +183,49 @@ def test_a_model_folders_copy_is_judged_as_its_original() -> None:
     shutil.copytree("lab", "runs/m/lab")
     code = list_project_files(configure("folder=runs/m"))
     assert code.root == Path.cwd() / "runs/m" and code.other_paths == ["lab/words.txt"]
+
+
+NETWORK = """
+from pathlib import Path
+from torch import nn
+
+def build():
+    {}
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "line"),
+    [
+        ("words.txt", "Path(__file__).with_name('words.txt').read_text()"),
+        ("_version.py", "from . import _version"),
+    ],
+)
+def test_an_export_that_needs_an_ignored_file_is_refused(hierfl, name, line) -> None:
+    package = f"needs_{Path(name).stem}"
+    write_files(Path(package), {"__init__.py": NETWORK.format(line), name: "", "users.csv": ""})
+    ignore(f"{name} users.csv")
+    config = configure(f"model={package}:build", "data.dataset=digits", "runtime=memory")
+    Path("tree.yaml").write_text(config.to_yaml())
+    short = ["--set", "algorithm.rounds=1", "--set", "algorithm.edge_steps=2"]
+    assert hierfl("run", "tree.yaml", *short, "--out", "run").code == 0
+    refused = hierfl("export", "run", "--out", "shared")
+    assert refused.code == 2 and f"needs {package}/{name}," in refused.err
+    assert not Path("shared").exists()
+
+    stored = Path("run/config.yaml")
+    stored.write_text(
+        yaml.safe_dump(yaml.safe_load(stored.read_text()) | {"include_files": [name]})
+    )
+    assert hierfl("export", "run", "--out", "shared").code == 0
+    assert {file.name for file in Path("shared", package).iterdir()} == {"__init__.py", name}
+
+
+def test_a_nodes_own_model_keeps_only_the_ignored_modules_that_it_imports() -> None:
+    ignore("_version.py login.py users.csv", "lab/_version.py lab/login.py lab/users.csv")
+    Path("lab/__init__.py").write_text("from . import _version")
+    for folder, kept in (("a.model", {"_version.py"}), ("shared", set())):
+        with replace_model_folder(Path(folder), configure()) as new:
+            assert {file.name for file in new.glob("lab/*")} == {"__init__.py", "words.txt", *kept}
