@@ -3,7 +3,8 @@
 A step has up to two exchanges. First the devices compute their votes and reply with their keys.
 The edge names those that have replied and sends them all keys; each replies with a ballot that is
 masked for exactly this sum. From then on, a step has only the second exchange, as long as the same
-devices vote.
+devices vote. With a quorum below 1, each step has both exchanges, but the edge sends the keys again
+only if they have changed.
 
 A device that is late in the first exchange sends no ballot, so its vote stays hidden. The second
 exchange waits for each device that is connected. If a device is lost, restarts or cannot vote in
@@ -35,6 +36,8 @@ class MaskedVotingRound(VotingRound):
         # With a partial quorum, the voters can differ from step to step.
         self._has_fixed_voters = self._config.quorum.devices == 1
         self._keys: dict[int, pb.SignedKey] = {}
+        # The keys of the last complete sum, which all devices in that sum are known to have.
+        self._delivered_keys: list[pb.SignedKey] = []
         self._sent_key: set[int] = set()
         # Bitmaps of the groups for which devices have already masked a ballot in this step.
         self._earlier_voter_sets: set[bytes] = set()
@@ -106,6 +109,7 @@ class MaskedVotingRound(VotingRound):
         if self._received != self._summed_voters:
             # If a device did not answer at all, each later step starts with a key exchange.
             self._has_fixed_voters &= self._received | self._sent_key == self._summed_voters
+            self._delivered_keys = []
             self._begin_key_exchange()
             return True
         try:
@@ -123,6 +127,7 @@ class MaskedVotingRound(VotingRound):
                 f"{self._start.node} received {error}",
                 "A device is faulty or dishonest.",
             ) from error
+        self._delivered_keys = [self._keys[node_id] for node_id in sorted(self._summed_voters)]
         has_next_step = super().close()
         self._abstaining.clear()
         if self._has_fixed_voters:
@@ -141,9 +146,11 @@ class MaskedVotingRound(VotingRound):
     def _ask_again(self, voters: bytes, keys: Sequence[pb.SignedKey]) -> None:
         """Prepare another request for the open step; see `DecisionJournal.set_voters`."""
         self.journal.set_voters(voters, keys)
+        # With their certificates, the keys are larger than the ballot of a small model.
+        has_new_keys = bool(keys) and [*keys] != self._delivered_keys
         for voter in (child.voter for child in self._roster):
             voter.again = True
-            if keys:  # keys are sent only in requests to devices that are not informed
+            if has_new_keys:  # keys are sent only in requests to devices that are not informed
                 voter.informed = False
 
     def _begin_key_exchange(self) -> None:

@@ -31,6 +31,9 @@ SUMMARY_BYTES = 1000
 
 ADAPTATION_REQUESTS = 20
 
+MASKING_KEY_BYTES = {False: 40, True: 600}
+"""A device's public key for secure sums, by whether it has a signature and a certificate."""
+
 REPEATED_METRICS_SHARE = 0.75
 """The part of an evaluation that repeats the last one, such as names, and is compressed away."""
 
@@ -81,6 +84,14 @@ def estimate_device_bytes(config: Config, traffic: TrafficForecast) -> int:
             payload[forecast.link] -= round(
                 REPEATED_METRICS_SHARE * forecast.size_bytes * forecast.count
             )
+    if config.is_masked:
+        key_bytes = MASKING_KEY_BYTES[config.security.certs is not None]
+        device_rounds = ballots // config.algorithm.edge_steps
+        # A device offers its key once in a round, or in each step if it may be left out as late.
+        offers = ballots if config.quorum.devices < 1 else device_rounds
+        requests += offers
+        payload["device_up"] += offers * key_bytes
+        payload["device_down"] += device_rounds * key_bytes * devices // len(config.tree.clusters)
     frames = dict.fromkeys(("device_up", "device_down"), requests)
     return sum(NetworkEstimator(config).estimate_bytes(payload, frames).values()) // devices
 

@@ -205,6 +205,19 @@ def test_a_late_device_sends_no_ballot(monkeypatch: pytest.MonkeyPatch) -> None:
         assert {"east-0", "east-4"} <= asked[round_, 4]
 
 
+def test_with_a_quorum_the_keys_are_sent_once_in_a_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    deliveries = Counter[tuple[str, int]]()
+    vote = MaskingVoter.vote
+
+    def watched(self: MaskingVoter, request: pb.StepRequest) -> pb.Ballot | pb.OutOfSync:
+        deliveries[self._device.start.node, request.round] += bool(request.keys)
+        return vote(self, request)
+
+    monkeypatch.setattr(MaskingVoter, "vote", watched)
+    with_late(toy([*FIVE, MASKED]), set())
+    assert {*deliveries.values()} == {1}
+
+
 @pytest.mark.medium
 def test_a_ballot_that_is_lost_is_sent_again(masks: dict[frozenset[bytes], bytes]) -> None:
     for sets in ([], FIVE):
