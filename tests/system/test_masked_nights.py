@@ -146,7 +146,10 @@ def test_three_of_four_pumps_train_and_choose_a_model(pumps: Pumps) -> None:
     # Two pumps are too few for a secure sum, so the run waits for a third.
     pumps.begin_night(4, ["pump-1", "pump-2", "pump-4"])
     pumps.wait_for_evaluation(4)
+    log = pumps.folder / "edge-1.log"
+    losses = log.read_text().count("pump-2 disconnected")
     pumps.switch_off("pump-2")
+    wait_until(lambda: log.read_text().count("pump-2 disconnected") > losses, NIGHT_S)
     pumps.switch_on("pump-3")
     assert pumps.finish_night(4)[-1] == 3
 

@@ -89,6 +89,7 @@ def test_from_the_installation_to_the_removal(tmp_path: Path) -> None:
         pi = lab.machines["pump-2"]
 
         owner.type_next("hierfl init")
+        assert "privacy: {kind: secure-sum}" in (tmp_path / "site/topology.yaml").read_text()
         hosts = tmp_path / "site/hosts.yaml"
         hosts.write_text(f"ssh_config: {lab.ssh_config}\n{hosts.read_text()}")
         owner.type_next("hierfl certs")
@@ -127,6 +128,7 @@ def test_from_the_installation_to_the_removal(tmp_path: Path) -> None:
 
         owner.type_next("hierfl deploy remove")
         assert not owner.lines
+        owner.type("deploy", "remove", "site/topology.yaml", "--purge")
         for machine in lab.machines.values():
             left = [*machine.root.glob("etc/systemd/system/**/hierfl*")]
             left += filter(
