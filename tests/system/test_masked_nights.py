@@ -106,7 +106,7 @@ class Pumps:
         run = self.runs / str(number)
         wait_until((run / "summary.json").exists, NIGHT_S)
         assert all(node.poll() is None for node in self.running.values())
-        assert summary(run)["rounds"] == 25 and "best" in summary(run)
+        assert summary(run)["rounds"] == 25
         return [line["evaluated_on"]["devices"] for line in metrics(run) if "accuracy" in line]
 
 
@@ -130,6 +130,8 @@ def test_three_of_four_pumps_train_and_choose_a_model(pumps: Pumps) -> None:
     # A pump is off before the very first run.
     pumps.switch_on("cloud", "edge-1", *PUMPS[:3])
     assert pumps.finish_night(1) == [3] * 5
+    assert "best" in summary(pumps.runs / "1")
+    first_model = find_last_model(pumps.runs)
 
     # It is back, and another pump is switched off during the run.
     pumps.switch_on("pump-4")
@@ -153,7 +155,12 @@ def test_three_of_four_pumps_train_and_choose_a_model(pumps: Pumps) -> None:
     pumps.switch_on("pump-3")
     assert pumps.finish_night(4)[-1] == 3
 
+    # Only a run with all pumps that the first model knows can show that its model is as good.
+    assert find_last_model(pumps.runs) == first_model
+    pumps.switch_on("pump-2")
+    pumps.begin_night(5, PUMPS)
+    assert pumps.finish_night(5) == [4] * 5
     model = find_last_model(pumps.runs)
-    assert model is not None
+    assert model is not None and model.parent.name == "5"
     scored = hierfl("evaluate", str(model.parent), "--data", "check.csv", cwd=pumps.folder)
     assert float(scored.stdout.partition("accuracy ")[2].split()[0]) > 0.85, scored

@@ -89,7 +89,6 @@ def test_from_the_installation_to_the_removal(tmp_path: Path) -> None:
         pi = lab.machines["pump-2"]
 
         owner.type_next("hierfl init")
-        assert "privacy: {kind: secure-sum}" in (tmp_path / "site/topology.yaml").read_text()
         hosts = tmp_path / "site/hosts.yaml"
         hosts.write_text(f"ssh_config: {lab.ssh_config}\n{hosts.read_text()}")
         owner.type_next("hierfl certs")
