@@ -90,6 +90,11 @@ class FlowerAggregation(Aggregation):
         self._requests: dict[int, Message] = {}
         self._has_checkpoints = config.runtime != "memory"
         self._buffer_layout = model.buffer_layout
+        self._counters = {
+            name
+            for name, buffer in model.module.named_buffers()
+            if buffer.numel() == 1 and not buffer.is_floating_point()
+        }
         with self._call_strategy("__init__", 0):
             self._kept = StrategyState(load_strategy(config.cloud.strategy))
         if stored:
@@ -185,7 +190,17 @@ class FlowerAggregation(Aggregation):
         """Return the weights and the buffers that the run takes of the strategy's model."""
         weights, buffers = self._records.read_record(arrays)
         statistics = self._kept.statistics
-        if correct_statistics(self._buffer_layout, buffers, state.buffers, children, statistics):
+        layout = self._buffer_layout
+        is_corrected = correct_statistics(layout, buffers, state.buffers, children, statistics)
+        if has_noise_multiplier(self._strategy) and (exact := statistics - self._counters):
+            raise ConfigError(
+                STRATEGY_KEY,
+                f"its noise cannot hide the statistics in {join_names(sorted(exact))}, so the "
+                "saved model would hold exact values of the data",
+                "Use a model whose buffers training does not change: replace BatchNorm by "
+                "GroupNorm or LayerNorm.",
+            )
+        if is_corrected:
             self._warn(
                 f"it moves statistics ({join_names(sorted(statistics))}) out of the range of the "
                 "edges' values, so these get the edges' weighted mean"

@@ -72,7 +72,7 @@ def describe_strategy_limits(strategy: Strategy, algorithm: Algorithm) -> Iterat
     exchanges_gradients = not isinstance(get_round_opening(algorithm), EmptyRoundOpening)
     corrects_drift = exchanges_gradients or algorithm.sizes().edges
     if has_noise_multiplier(strategy):
-        exact = "data statistics, the model's buffers and metrics"
+        exact = "data statistics and metrics"
         if corrects_drift:
             exact = f"the algorithm's drift corrections, {exact}"
         yield f"its noise hides only the edges' weights, not {exact}; `privacy` protects devices"

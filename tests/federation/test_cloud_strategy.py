@@ -223,6 +223,13 @@ def test_what_has_no_effect_is_said_once(train, warned, strategy, sets, words):
     assert sum(words in line for line in warned.lines) == 1
 
 
+@allow_warnings(LACKING_CLASSES, "its noise hides only")
+def test_noise_is_refused_with_statistics_that_it_cannot_hide(train, tmp_path):
+    with pytest.raises(ConfigError, match=r"statistics in 3.running_mean, 3.running_var, so"):
+        train(project.clip_at_server, MIXED)
+    assert not [*tmp_path.rglob("*.safetensors")]
+
+
 @pytest.mark.some(3)
 @pytest.mark.parametrize(
     ("strategy", "words"),
