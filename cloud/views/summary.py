@@ -99,6 +99,8 @@ def _describe_quality(
         counts = (summary.best or {}).get(COVERAGE_KEY, summary.evaluated_on)
         yield from _describe_samples(summary, counts)
         yield from format_baseline_lines(folder, *best)
+    if config is not None and config.personal and summary.figures:
+        yield "No single model has this score: on other devices' samples, each can be far worse."
     if summary.privacy and any(name.endswith(NOISE_SUFFIX) for name in summary.figures):
         yield "+/- is the standard deviation of the noise that privacy adds to a metric"
     if record and record.false_alarms:
