@@ -57,7 +57,7 @@ from hierfl.protocol.messages import (
     make_reply,
     parse_round,
 )
-from hierfl.protocol.model_warnings import PRIVATE_MODEL_WARNING
+from hierfl.protocol.model_warnings import hide_model_findings
 from hierfl.protocol.privacy_history import encode_history
 from hierfl.rounds.evaluation_history import DeviceEvaluationHistory
 from hierfl.rounds.follower import NO_LOCK, RoundFollower, make_base_app
@@ -365,7 +365,9 @@ class TrainingDevice(RoundFollower):
                 logging.WARNING if is_withheld else logging.INFO, "%s: %s", self.start.node, line
             )
         self._logged_warnings = len(lines)
-        return [PRIVATE_MODEL_WARNING] if lines and is_withheld else lines
+        if is_withheld:
+            return hide_model_findings(lines)
+        return lines
 
     def _evaluate_base(self) -> bytes:
         """Return the evaluation of the round's base; b"" if there is no evaluation.

@@ -1,8 +1,6 @@
-"""Adds what the devices and the cloud find out about a user's model to the run's warnings."""
+"""Warns of what the devices and the cloud find out about a user's model, or refuses the run."""
 
 from __future__ import annotations
-
-from collections.abc import Iterable
 
 import numpy as np
 
@@ -14,7 +12,12 @@ from hierfl.learning.training.setup import build_flat_model
 from hierfl.learning.training.state_watcher import StateWatcher
 from hierfl.learning.training.tasks import has_own_passes
 from hierfl.process.log_throttle import warn_once
-from hierfl.protocol.model_warnings import MAX_MODEL_WARNINGS, OWN_LOOP_HINT, merge_model_warnings
+from hierfl.protocol.model_warnings import (
+    MAX_MODEL_WARNINGS,
+    OWN_LOOP_HINT,
+    merge_model_warnings,
+    refuse_wrong_model,
+)
 from hierfl.rounds.runner import RoundRunner
 from hierfl.runs.result_warnings import ResultWarnings
 from hierfl.telemetry.slow_evaluation import SLOW_EVALUATION_NOTE, SlowEvaluationWatcher
@@ -22,7 +25,11 @@ from hierfl.units import join_names
 
 
 class ModelChecks:
-    """Checks the cloud's model, and collects the devices' warnings about their models."""
+    """Checks the cloud's model, and collects the devices' findings about their models.
+
+    Raises:
+        ConfigError: from any method, for a finding that makes the result wrong for certain.
+    """
 
     def __init__(self, initial: CloudInitialState, view: View, warnings: ResultWarnings) -> None:
         self._view = view
@@ -64,7 +71,8 @@ class ModelChecks:
         if is_final:
             self._show(round_, self._saved_model_check.list_warnings(self._model, self._samples))
 
-    def _show(self, round_: int, lines: Iterable[str]) -> None:
+    def _show(self, round_: int, lines: list[str]) -> None:
+        refuse_wrong_model(lines)
         for line in lines:
             if line == SLOW_EVALUATION_NOTE:  # it says nothing about the result
                 warn_once(self._show_note, line, self._shown_notes)

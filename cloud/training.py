@@ -167,8 +167,8 @@ class CloudTraining:
             traffic, faults = strategy.finish()
             self._update_privacy_account(begins_round=False)
             self._evaluator.collect_device_evaluations(self._rounds)
+            self._evaluator.wait_for_pending()  # first, so that a refused run keeps its last model
             self._report_node_warnings()
-            self._evaluator.wait_for_pending()
             on_error.pop_all()
         best = self._rounds.best if self._config.evaluate.keep_best and selection.best else 0
         kept_round = (best or state.round) - 1

@@ -96,7 +96,7 @@ def load_same_digits(node):
 
 
 class CentredModel(nn.Linear):
-    """Keeps a mean of its inputs outside of its `state_dict`."""
+    """Centres its inputs in training, by a mean that is outside of its `state_dict`."""
 
     def __init__(self):
         super().__init__(64, 10)
@@ -106,4 +106,5 @@ class CentredModel(nn.Linear):
         pixels = pixels.flatten(1)
         if self.training:
             self.centre = 0.5 * self.centre + 0.5 * pixels.mean(0)
-        return super().forward(pixels - self.centre)
+            pixels = pixels - self.centre
+        return super().forward(pixels)

@@ -170,6 +170,15 @@ class Proxies(hierfl.Classification):
         return functional.cross_entropy(self.criterion(model(batch[0])), batch[1])
 
 
+class OwnOptimizer(Proxies):
+    def loss(self, model, batch):
+        if self.criterion.bias.grad is None:
+            self.criterion.weight.grad = torch.ones(3, 3)
+            self.criterion.bias.grad = torch.ones(3)
+        torch.optim.SGD(self.criterion.parameters(), 0.01).step()
+        return super().loss(model, batch)
+
+
 class Tempered(hierfl.Classification):
     def loss(self, model, batch):
         return super().loss(model, batch) * TEMPERATURE[0]
@@ -280,22 +289,26 @@ def build_cached(is_filled_in_place, last=None):
 linear = partial(nn.Linear, 6, 3)
 
 NAMED = {
-    "teacher": (changing(follow_student), None, "round 1: your code changes teacher.weight,"),
-    "late teacher": (changing(follow_student, 2), None, "round 2: your code changes teacher.w"),
-    "last round": (changing(follow_student, 3), None, "round 3: your code changes teacher.w"),
+    "teacher": (changing(follow_student), None, "changes to teacher.weight$"),
+    "late teacher": (changing(follow_student, 2), None, "changes to teacher.weight$"),
+    "last round": (changing(follow_student, 3), None, "changes to teacher.weight$"),
     "one value": (
         changing(lambda m, x: m.table[0, 1].add_(1), 2),
         None,
         "2: your code changes table",
     ),
     "uncounted value": (changing(lambda m, x: m.table.data[0, 1].add_(1)), None, "changes table"),
-    "unsent buffer": (changing(lambda m, x: m.mean.lerp_(x[0], 0.1)), None, "changes mean,"),
-    "number": (changing(lambda m, x: setattr(m, "shift", m.shift + 0.1)), None, "changes shift,"),
-    "first batch": (changing(shift_by_first_batch), None, "changes shift,"),
+    "unsent buffer": (changing(lambda m, x: m.mean.lerp_(x[0], 0.1)), None, "changes to mean$"),
+    "number": (
+        changing(lambda m, x: setattr(m, "shift", m.shift + 0.1)),
+        None,
+        "changes to shift$",
+    ),
+    "first batch": (changing(shift_by_first_batch), None, "changes to shift$"),
     "dict": (
         reading(lambda m, x: m.queue.update({x.sum().item(): x}), lambda m: len(m.queue) / 10),
         None,
-        "changes queue,",
+        "changes to queue$",
     ),
     "array": (
         reading(lambda m, x: m.helper.counts.__iadd__(0.1), lambda m: m.helper.counts[0]),
@@ -308,12 +321,12 @@ NAMED = {
             lambda m, x: m.queue.update(last=x.mean()), lambda m: m.queue.get("last", 1), [False]
         ),
         None,
-        "round 3: your code changes queue,",
+        "changes to queue$",
     ),
     "beside caches": (
         partial(build_cached, True, changing(shift_by_first_batch)),
         None,
-        "your code changes 1.shift, which",
+        "changes to 1.shift$",
     ),
     "only for the gradient": (linear, "GradientWarmUp", "changes task.calls"),
     "loss with a fault": (linear, "FaultyInEvaluation", "evaluation mode with AttributeError"),
@@ -335,7 +348,7 @@ NAMED = {
     "unfrozen": (
         changing(lambda m, x: m.teacher.requires_grad_(), 2),
         None,
-        "round 2: the loss has a gradient for teacher.bias, teacher.weight",
+        "the loss has a gradient for teacher.bias, teacher.weight",
     ),
     "clamped": (
         changing(lambda m, x: m.student.bias.data.mul_(0.5), 2),
@@ -346,12 +359,30 @@ NAMED = {
     "extra state": (partial(ExtraState, 6, 3), None, "lacks _extra_state"),
     "buffer from zeros": (FirstRange, None, "initializes top"),
     "parameters of the loss": (linear, "Proxies", "task.criterion.weight"),
+    "own optimizer": (linear, "OwnOptimizer", "your code changes task.criterion"),
     "global parameter": (linear, "Tempered", "gradient for the global TEMPERATURE"),
     "counter of the task": (linear, "WarmUp", "changes task.calls"),
     "metrics train": (build_normalized, "TrainsOnTests", "0.running_mean"),
     "quantized": (build_quantized, None, "the evaluation changes"),
 }
-"""A model, the name of a task, and a part of the warning."""
+"""A model, the name of a task, and a part of the warning, or a pattern of the refusal."""
+
+REFUSED = {
+    "teacher": 1,
+    "late teacher": 2,
+    "last round": 3,
+    "unsent buffer": 0,
+    "number": 0,
+    "first batch": 0,
+    "dict": 0,
+    "array": 0,
+    "only for evaluation": 3,
+    "beside caches": 0,
+    "unfrozen": 2,
+    "closure": 3,
+    "parameters of the loss": 0,
+}
+"""The rows of `NAMED` whose result is wrong, and the rounds that are trained before the refusal."""
 
 ORDINARY = {
     "shared counter": (changing(lambda m, x: None), None),

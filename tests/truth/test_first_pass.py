@@ -12,7 +12,6 @@ from hierfl.learning.training.evaluation import enter_evaluation
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.setup import make_trainer
 from tests.support.suite.expected_warnings import (
-    OTHER_SAVED_METRICS,
     allow_warnings,
     expect_warnings,
 )
@@ -25,7 +24,7 @@ pytestmark = pytest.mark.medium
 @pytest.mark.parametrize(
     ("name", "highest"), [("Projected", 0.4), ("BuildsProjected", 0.4), ("Distilled", 0.05)]
 )
-@allow_warnings(r"(task\.teacher|projection)", OTHER_SAVED_METRICS)
+@allow_warnings(r"(task\.teacher|projection)")
 def test_values_that_are_drawn_once_are_equal_on_all_nodes(name, highest, tmp_path):
     run = train(tmp_path, name)
     assert run.summary["loss"] < highest

@@ -1,4 +1,4 @@
-"""State that nodes do not share is named, and hierfl's own passes leave no trace."""
+"""State that nodes do not share is named or refused, and hierfl's own passes leave no trace."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 from safetensors.torch import load_file
 
 import hierfl
+from hierfl.errors import ConfigError, HierflError
 from hierfl.learning.models.state_snapshot import summarize_value
 from hierfl.learning.training.dry_run import perform_dry_run
 from hierfl.learning.training.node_data import load_node_data, require_facts
@@ -24,6 +25,7 @@ from tests.support.suite.expected_warnings import (
 from tests.truth.own_state import (
     NAMED,
     ORDINARY,
+    REFUSED,
     REGIONS,
     STEPS,
     list_warnings,
@@ -36,9 +38,12 @@ pytestmark = pytest.mark.usefixtures("sources_parsed_once")
 
 @pytest.mark.some(2)
 @pytest.mark.parametrize("is_own", [False, True])
-@pytest.mark.parametrize("name", NAMED)
+@pytest.mark.parametrize("name", [name for name in NAMED if name not in REFUSED])
 @allow_warnings(
-    OTHER_SAVED_METRICS, "your code changes", "parameters have not changed", NO_BETTER_THAN_BASELINE
+    "your code changes",
+    "gradient for task.criterion",
+    "parameters have not changed",
+    NO_BETTER_THAN_BASELINE,
 )
 @pytest.mark.filterwarnings("ignore:torch.ao.quantization is deprecated")
 @pytest.mark.filterwarnings("ignore:Please use quant_min and quant_max")
@@ -46,6 +51,21 @@ def test_unshared_state_is_named(name, is_own, tmp_path):
     with expect_warnings(re.escape(NAMED[name][2])):
         lines = list_warnings(train(tmp_path, name, is_own))
     assert any(NAMED[name][2] in line and "--vote" in line for line in lines), lines
+
+
+@pytest.mark.some(2)
+@pytest.mark.parametrize("is_own", [False, True])
+@pytest.mark.parametrize("name", REFUSED)
+@allow_warnings("your code changes")
+def test_a_wrong_result_is_refused_early_and_its_rounds_are_kept(name, is_own, tmp_path):
+    with pytest.raises(ConfigError) as caught:
+        train(tmp_path, name, is_own)
+    assert re.search(NAMED[name][2], caught.value.message) and "--vote" in caught.value.hint
+    assert not (tmp_path / "summary.json").exists()
+    latest = tmp_path / "latest.safetensors"
+    assert (int(load_file(latest).get("steps", 3 * STEPS)) if latest.exists() else 0) == (
+        REFUSED[name] * STEPS
+    )
 
 
 @pytest.mark.some(1)
@@ -91,11 +111,18 @@ def test_the_checks_leave_no_samples_in_a_shared_list(tmp_path):
     ],
     ids=str,
 )
-@expect_warnings("your code changes teacher.weight", OTHER_SAVED_METRICS)
-def test_warnings_reach_the_cloud(keys, tmp_path):
-    changed, different = list_warnings(train(tmp_path, "teacher", **keys))
-    assert "round 1: your code changes teacher.weight" in changed
-    assert "the saved model gives other metrics" in different
+def test_refusals_reach_the_cloud(keys, tmp_path):
+    with pytest.raises(HierflError, match=OTHER_SAVED_METRICS) as caught:
+        train(tmp_path, "teacher", **keys)
+    assert caught.value.exit_code == 2 and "teacher.weight" in caught.value.message
+
+
+@pytest.mark.medium
+@allow_warnings(UNUSED_LOADER_SETTING)
+def test_with_noise_a_refusal_names_no_state(tmp_path, caplog):
+    with pytest.raises(ConfigError, match="not trained or not saved") as caught:
+        train(tmp_path, "parameters of the loss", privacy={"epsilon": 8})
+    assert "task.criterion" in caplog.text and "task.criterion" not in caught.value.message
 
 
 @pytest.mark.medium
@@ -109,8 +136,15 @@ def test_with_noise_only_the_devices_name_the_state(tmp_path, caplog):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("name", ["number", "parameters of the loss", "extra state"])
-@allow_warnings(OTHER_SAVED_METRICS, NO_BETTER_THAN_BASELINE)
+@pytest.mark.parametrize("name", ["array", "parameters of the loss"])
+def test_validate_refuses_what_one_batch_shows(name):
+    with pytest.raises(ConfigError, match=NAMED[name][2]):
+        perform_dry_run(make_topology(name).config)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("name", ["counter of the task", "extra state"])
+@allow_warnings(NO_BETTER_THAN_BASELINE)
 def test_validate_names_what_one_batch_shows(name, tmp_path):
     with expect_warnings(re.escape(NAMED[name][2])):
         train(tmp_path, name)
@@ -124,11 +158,11 @@ def test_validate_names_what_one_batch_shows(name, tmp_path):
     [
         ("range", "top", 1.5, 5),  # the largest of 96 normal values
         ("quantized", "0.activation_post_process.activation_post_process.max_val", 1.5, 5),
-        ("number", "steps", 3 * STEPS, 3 * STEPS),
+        ("large bank", "steps", 3 * STEPS, 3 * STEPS),
         ("metrics train", "0.num_batches_tracked", 3 * STEPS, 3 * STEPS),
     ],
 )
-@allow_warnings("(your code|the evaluation) changes", OTHER_SAVED_METRICS, "0.running_mean")
+@allow_warnings("(your code|the evaluation) changes", "0.running_mean")
 @pytest.mark.filterwarnings("ignore:torch.ao.quantization is deprecated")
 @pytest.mark.filterwarnings("ignore:Please use quant_min and quant_max")
 def test_only_training_steps_change_the_buffers(name, tensor, low, high, tmp_path):

@@ -58,7 +58,7 @@ def check_stored(folder, text):
 def test_a_devices_warning_reaches_every_reader(runtime, capsys):
     with pytest.warns(hierfl.ResultWarning) as caught:
         run = hierfl.run(make_topology(), runtime=runtime, out="run")
-    line = check_stored("run", "the saved model gives other metrics")
+    line = check_stored("run", "your code changes centre")
     assert f"warning: {line}" in capsys.readouterr().out.partition("How good")[2]
     issued = [warning for warning in caught if warning.category is hierfl.ResultWarning]
     assert [str(warning.message) for warning in issued] == [f"run: {line}" for line in run.warnings]

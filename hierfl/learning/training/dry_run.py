@@ -55,6 +55,7 @@ from hierfl.learning.training.task_device import try_moved_task
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.learning.training.warm_start import WarmStart
 from hierfl.numerics.rng import make_keyed_generator
+from hierfl.protocol.model_warnings import refuse_wrong_model
 from hierfl.runs.missing_metric import explain_missing_metric
 
 MAX_TRIAL_STEPS = 200
@@ -173,7 +174,9 @@ def _check_data_and_model(config: Config) -> DryRunResult:
     smallest_device = min(sample_counts, key=lambda name: sample_counts[name].samples)
     trainer = make_trainer(config, smallest_device, node_data[smallest_device], facts)
     metrics_bytes = _try_evaluation(config, trainer, cloud, node_data.values(), facts)
-    data_warnings += trainer.check_state(is_final=False)
+    findings = trainer.check_state(is_final=False)
+    refuse_wrong_model(findings)
+    data_warnings += findings
     data_warnings += describe_unscaled_columns(config, facts)
     if config.privacy and not (metrics_bytes or cloud.test or config.evaluate.at == "cloud"):
         data_warnings.append(explain_missing_metric(config))

@@ -1,11 +1,11 @@
-"""Checks at the end of a run that a model which is built anew and loaded gives the same metrics.
+"""Checks that a model which is built anew and loaded gives the same metrics.
 
 This finds state that no comparison of attributes reaches, such as the variables of a closure.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import copy
 
 from hierfl.config import Config
@@ -18,7 +18,7 @@ from hierfl.learning.runtime.user_code import OptionalTrial
 from hierfl.learning.training.task_device import move_model_and_task
 from hierfl.learning.training.tasks import Task
 from hierfl.learning.training.trial_sums import TrialSums
-from hierfl.protocol.model_warnings import OWN_LOOP_HINT
+from hierfl.protocol.model_warnings import OWN_LOOP_HINT, REFUSAL_PREFIX
 from hierfl.units import join_names
 
 MAX_REBUILT_BYTES = 1 << 27
@@ -27,9 +27,10 @@ MAX_REBUILT_BYTES = 1 << 27
 A second model of this size might not fit into the memory.
 """
 
-DIFFERENT_MODEL_WARNING = (
-    "the saved model gives other metrics than the one that was trained and evaluated, which has "
-    f"state beyond its trained parameters and persistent buffers. {OWN_LOOP_HINT}"
+_DIFFERENT_MODEL = (
+    f"{REFUSAL_PREFIX}the saved model gives other metrics than the trained one, since it lacks "
+    "{}: keep such state in persistent buffers of the model (register_buffer), with a fixed shape. "
+    f"{OWN_LOOP_HINT}"
 )
 
 RANDOM_MODEL_WARNING = (
@@ -54,8 +55,16 @@ class SavedModelCheck:
         self._task = task
         self._build = build
 
-    def list_warnings(self, model: FlatModel, samples: SampleSet) -> list[str]:
-        """Return a warning if the two models' metrics differ on a few prepared samples."""
+    def list_warnings(
+        self, model: FlatModel, samples: SampleSet, changed: Sequence[str] = ()
+    ) -> list[str]:
+        """Return a finding if the two models' metrics differ on a few prepared samples.
+
+        Args:
+            model: the node's model.
+            samples: the prepared samples.
+            changed: the names of the state that the user's code is known to change.
+        """
         if (
             sum(
                 parameter.numel() * parameter.element_size()
@@ -71,13 +80,15 @@ class SavedModelCheck:
         try:
             # The user's code need not work twice, or on training samples.
             with OptionalTrial("the saved model"):
-                return self._compare_models(model, samples, snapshot.list_tensor_names())
+                return self._compare_models(model, samples, snapshot.list_tensor_names(), changed)
             return []
         finally:
             with seeded_rng(0):
                 snapshot.restore(is_thorough=True)
 
-    def _compare_models(self, model: FlatModel, samples: SampleSet, names: list[str]) -> list[str]:
+    def _compare_models(
+        self, model: FlatModel, samples: SampleSet, names: list[str], changed: Sequence[str]
+    ) -> list[str]:
         # Before the build, which may reset what the user's module holds.
         evaluated = TrialSums(self._task, model, samples)
 
@@ -88,7 +99,10 @@ class SavedModelCheck:
 
         task = copy(self._task)
         if differs(task, self._rebuild_model(task, model)):
-            return [DIFFERENT_MODEL_WARNING]
+            lacking = "what your code keeps beyond trained parameters and persistent buffers"
+            if changed:
+                lacking = f"your code's changes to {join_names(changed, 4)}"
+            return [_DIFFERENT_MODEL.format(lacking)]
         state = model.module.state_dict()
         if unsaved := [name for name in dict.fromkeys(names) if name not in state]:
             task = copy(self._task)

@@ -399,9 +399,10 @@ def _check_trainer(config: Config, name: str, trainer: DeviceTrainer) -> None:
     """Start to watch the state of a user's code, and try one gradient and the metrics."""
     if has_own_passes(trainer.task):
         trainer.watcher = StateWatcher(trainer.task, trainer.model)
+        trainer.saved_model_check = SavedModelCheck(trainer.task, build_flat_model)
         # All devices run the same code, so one of each cluster is enough.
-        if any(name in devices[:1] for devices in config.tree.clusters.values()):
-            trainer.saved_model_check = SavedModelCheck(trainer.task, build_flat_model)
+        clusters = config.tree.clusters.values()
+        trainer.checks_last_model = any(name in devices[:1] for devices in clusters)
     trainer.check_gradient(name)
     # An edge only skips a device that fails in a secure sum, so its metrics are refused now.
     may_be_masked = config.is_masked and config.devices_evaluate and config.evaluate.at is None

@@ -2,7 +2,8 @@
 
 hierfl sends, checkpoints and saves only these parameters and buffers. Any other state drifts apart
 between the nodes, and the saved model lacks it. That does no harm if no result depends on it, as
-with a cache. The checks compare the state, and never read the code.
+with a cache. The checks compare the state, and never read the code. Whether a change makes the
+result wrong is left to `SavedModelCheck`.
 
 The checks run in each round, so they must be cheap, and they have these limits:
 
@@ -47,7 +48,7 @@ from hierfl.learning.runtime.user_code import OptionalTrial
 from hierfl.learning.training.metric_objects import is_metric_object
 from hierfl.learning.training.tasks import Task
 from hierfl.learning.training.trial_sums import TrialSums
-from hierfl.protocol.model_warnings import OWN_LOOP_HINT
+from hierfl.protocol.model_warnings import OWN_LOOP_HINT, REFUSAL_PREFIX
 from hierfl.units import join_names
 
 SAMPLED_WEIGHTS = 32
@@ -67,6 +68,7 @@ _UNTRAINED = (
     "the loss has a gradient for {}, which is never trained: make it a trainable part of the model "
     "that `build` returns, or freeze it with requires_grad_(False)"
 )
+_UNTRAINED_PARAMETER = REFUSAL_PREFIX + _UNTRAINED
 _WRITTEN = (
     "your code writes to or freezes {}, which only the federation's updates may change: let "
     "forward use a changed copy"
@@ -98,10 +100,12 @@ class StateWatcher:
 
     Attributes:
         warnings: a line for each finding so far; it has names, but no values.
+        changed: the names of the unshared state that the findings say has changed.
     """
 
     def __init__(self, task: Task, model: FlatModel) -> None:
         self.warnings: list[str] = []
+        self.changed: list[str] = []
         self._task = task
         self._model = model
         module = model.module
@@ -153,16 +157,31 @@ class StateWatcher:
         self._warn(_WRITTEN, names)
 
     def check_loss(self, loss: torch.Tensor) -> None:
-        """Name the tensors that get a gradient from a loss, but are not trained."""
+        """Name the tensors that get a gradient from a loss, but are not trained.
+
+        Only a parameter that never changes is refused. A plain tensor may be an input whose
+        gradient the loss needs, and a new parameter may belong to a copy of the model.
+        """
         leaves = [leaf for leaf in _iter_graph_leaves(loss) if id(leaf) not in self._trained_ids]
         names = []
+        refused = []
+        updated = {*self.changed}
+        if any(isinstance(leaf, nn.Parameter) for leaf in leaves):
+            updated.update(name for name, _ in self._snapshot.find_written(self._ignored))
+            # The task may have an optimizer of its own; in the model, unfreezing is the change.
+            updated -= dict(self._model.module.named_parameters()).keys()
         for leaf in leaves:
             name = self._snapshot.find_name(leaf)
             # Inputs get gradients too, as in a gradient penalty, but are new in each step.
             is_lasting = any(leaf is last_leaf for last_leaf in self._last_leaves)
-            if name or is_lasting or isinstance(leaf, nn.Parameter):
-                names.append(name or f"a tensor {list(leaf.shape)} outside the model")
+            is_parameter = isinstance(leaf, nn.Parameter)
+            shown = name or f"a tensor {list(leaf.shape)} outside the model"
+            if is_parameter and name and name not in updated:
+                refused.append(shown)
+            elif name or is_lasting or is_parameter:
+                names.append(shown)
         self._last_leaves = leaves
+        self._warn(_UNTRAINED_PARAMETER, sorted(refused))
         self._warn(_UNTRAINED, sorted(names))
 
     def check_state(
@@ -186,6 +205,7 @@ class StateWatcher:
         parameters = [name for name, tensor in written if isinstance(tensor, nn.Parameter)]
         self._warn(_UNSHARED, parameters)
         self._ignored.update(parameters)
+        self.changed += parameters
         others = {*dict(written), *self._snapshot.find_replaced()} - known - self._ignored
         if compute_loss is not None and others:
             # With the generators' lock: another node may be evaluating a layer that both use.
@@ -193,6 +213,7 @@ class StateWatcher:
                 effective = self._select_effective(compute_loss, samples, is_thorough)
             self._warn(_UNSHARED_OR_CACHED, effective)
             self._ignored.update(effective)
+            self.changed += effective
         self._harmless.update(() if is_trial else others)
         self._warn(_TRAINING_MODE, sorted(self._model.errors_in_evaluation_mode))
         self._warn(_EVALUATED, sorted(self._model.changed_by_evaluation))

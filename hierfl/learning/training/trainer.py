@@ -98,7 +98,8 @@ class DeviceTrainer:
         masked_metrics_bytes: the size of an evaluation's result in a secure sum.
         batch_norm_hint: what to do if a minibatch is too small for BatchNorm.
         watcher: names state that nodes do not share; None without a user's model or task.
-        saved_model_check: runs once, on the last model; None if it is left to another device.
+        saved_model_check: runs when the watcher has found a change; None without a watcher.
+        checks_last_model: whether `saved_model_check` is still to run on the last model anyway.
         descent: what the model builds on, to be saved with it; None: unknown, or no `repeat`.
     """
 
@@ -131,7 +132,9 @@ class DeviceTrainer:
         self.masked_metrics_bytes = 0
         self.watcher: StateWatcher | None = None
         self.saved_model_check: SavedModelCheck | None = None
+        self.checks_last_model = False
         self.descent: Descent | None = None
+        self._checked_changes: int | None = None
         self._unchecked_gradients = 0
         self._prefetched: DrawnMinibatch | None = None
 
@@ -196,7 +199,7 @@ class DeviceTrainer:
         return not self._unchecked_gradients
 
     def check_state(self, is_final: bool) -> list[str]:
-        """Return all warnings so far about state that nodes do not share; call it between rounds.
+        """Return all findings so far about state that nodes do not share; call it between rounds.
 
         Args:
             is_final: whether the model is the run's last one.
@@ -208,10 +211,22 @@ class DeviceTrainer:
             self.watcher.check_state(self._compute_trial_loss, is_thorough=True, samples=samples)
         else:
             self.watcher.check_state(self._compute_trial_loss)
-        if is_final and (check := self.saved_model_check):
-            self.saved_model_check = None
-            self.watcher.warnings += check.list_warnings(self.model, samples)
+        changes = len(self.watcher.changed)
+        if self._checked_changes is None:  # no round has been trained, and the trial is undone
+            self._checked_changes = 0
+        elif changes > self._checked_changes:
+            self._checked_changes = changes
+            self._check_saved_model()
+        if is_final and self.checks_last_model:
+            self.checks_last_model = False
+            self._check_saved_model()
         return self.watcher.warnings
+
+    def _check_saved_model(self) -> None:
+        assert self.watcher is not None and self.saved_model_check is not None
+        samples = self.held_out or self.samples
+        lines = self.saved_model_check.list_warnings(self.model, samples, self.watcher.changed)
+        self.watcher.warnings += [line for line in lines if line not in self.watcher.warnings]
 
     @contextmanager
     def _undo_trial_pass(self) -> Iterator[None]:
@@ -360,6 +375,8 @@ class DeviceTrainer:
                 if self.watcher is not None:
                     self.watcher.check_loss(loss)
                     self.watcher.check_state(self._compute_trial_loss, is_trial=True)
+                    if self.watcher.changed:
+                        self._check_saved_model()
         except (HierflError, KeyboardInterrupt):
             raise
         except BaseException as error:
