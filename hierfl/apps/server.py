@@ -72,6 +72,7 @@ from hierfl.flower.compression.formats import (
 from hierfl.flower.compression.grid import CompressedGrid
 from hierfl.flower.compression.report import report_compression
 from hierfl.flower.compression.server_end import ServerEnd
+from hierfl.flower.link.privacy_noise import patch_flower_noise
 from hierfl.link.bind import wait_for_address
 from hierfl.link.flower_compat import Run, ensure_task_identity, is_legacy_app
 from hierfl.link.options import make_parent_options
@@ -271,6 +272,7 @@ def _load_server_app(flower_app: FlowerApp, journal: ReplyJournal) -> ServerApp:
         print_and_log(f"warning: {line}")
     if "torch" in flower_app.dependency_names:
         import_module("torch")  # to be seeded before the app, which may build its model on import
+    patch_flower_noise()  # before the app imports Flower's functions by name
     journal.seed_global_rngs()
     return load_app_component(
         flower_app.server_reference, "serverapp", ServerApp, flower_app.folder

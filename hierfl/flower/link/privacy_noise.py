@@ -66,7 +66,7 @@ class NoiseSource:
     @contextmanager
     def supply_flower(self) -> Iterator[None]:
         """Within the block, draw the noise that Flower's functions add in this thread."""
-        _patch_flower_noise()
+        patch_flower_noise()
         token = _active_source.set(self)
         try:
             yield
@@ -118,14 +118,21 @@ class _NumpyForNoise:
     """Stands in for NumPy in the `_DRAWING_MODULES`."""
 
     def __getattr__(self, name: str) -> Any:
-        if name == "random" and (source := _active_source.get()) is not None:
-            return SimpleNamespace(normal=source.draw_normal)
-        return getattr(np, name)
+        if name != "random":
+            return getattr(np, name)
+        source = _active_source.get()
+        if source is None:  # as in a thread that the app has started
+            return np.random.default_rng()
+        return SimpleNamespace(normal=source.draw_normal)
 
 
 @cache
-def _patch_flower_noise() -> None:
-    """Make Flower ask the active `NoiseSource`, if there is one, until the process ends."""
+def patch_flower_noise() -> None:
+    """Make Flower ask the active `NoiseSource`, or an unseeded generator, until the process ends.
+
+    Code that has imported one of the `_ADDING_FUNCTIONS` by name before gets noise that does not
+    depend on its arrays. So call this before loading code whose secrets are used again.
+    """
     for name in _DRAWING_MODULES:
         with suppress(ConfigError):  # each version of Flower has only some of them
             import_older_module(name).np = _NumpyForNoise()
