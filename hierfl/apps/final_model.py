@@ -3,7 +3,7 @@
 hierfl cannot see which of the ServerApp's variables is the model. What `Strategy.start` returns is
 one by Flower's contract. But a loop of the app's own may take an aggregate for a change, or add
 noise to it, and a second training may be about other arrays. So the last arrays count as the model
-only if the app has always gone on with what it got.
+only if the app has always gone on with what it got, or has rejected it and kept what it had.
 """
 
 from __future__ import annotations
@@ -28,6 +28,11 @@ NO_MODEL_LINE = "no model was kept, since no strategy of Flower has returned arr
 CHANGED_AGGREGATE_LINE = (
     "no model was kept, since the ServerApp's loop goes on with other arrays than its strategy "
     "aggregates. Save the model in the ServerApp"
+)
+
+NOT_FINITE_LINE = (
+    "no model was kept, since the last arrays are not finite, and hierfl cannot tell which earlier "
+    "ones the ServerApp keeps. Save the model in the ServerApp"
 )
 
 ROUNDING_SHARE = 2e-6
@@ -71,6 +76,13 @@ class FinalModel:
         self._has_changed_aggregate = False
         self._has_adopted_aggregate = False
         self._is_result_confirmed = False  # the app's own loop has sent `_arrays` on
+        self._is_result_rejected = False  # that loop has gone on with `_trained_from`
+        self._has_rejected_finite = False
+        self._has_rejected_bad = False
+        self._has_finite_result = False
+        self._has_finite_training = False  # among the separate trainings before the last
+        self._sent: SerializedArrays = {}  # the latest train message's, before any result
+        self._sent_since = 0  # the number of the first exchange with `_sent`
         self._bad_counts: dict[str, int] = {}  # of the latest arrays, returned or sent on
         self._bad_since = 0
 
@@ -82,7 +94,21 @@ class FinalModel:
     @property
     def is_known(self) -> bool:
         """Whether the last arrays are known to be the app's model."""
-        return self.exists and not self._is_replaced and not self._describe_doubt()
+        if self._bad_counts or self._is_replaced:
+            return False
+        return self.exists and not self._describe_doubt()
+
+    @property
+    def _kept(self) -> SerializedArrays:
+        """The last result, or the arrays before it if the app's loop has rejected it."""
+        if self._is_result_rejected:
+            return self._trained_from
+        return self._arrays
+
+    @property
+    def _is_unseen(self) -> bool:
+        """Whether nothing shows what the app's own loop has done with its last aggregate."""
+        return bool(self._strategy_name) and self._is_next_round_due
 
     @property
     def _is_replaced(self) -> bool:
@@ -93,9 +119,13 @@ class FinalModel:
         """Return why the last arrays may not be the model; "" if nothing speaks against it."""
         if self._has_separate_trainings:
             return "the last of several trainings that do not continue each other"
-        if self._strategy_name and not (self._has_adopted_aggregate or self._is_result_confirmed):
-            return f"what {self._strategy_name} has aggregated last, in the ServerApp's own loop"
-        return ""
+        if not self._strategy_name or self._is_result_confirmed:
+            return ""
+        if self._has_adopted_aggregate and not (self._is_unseen and self._has_rejected_finite):
+            return ""
+        if self._is_result_rejected:
+            return "the arrays from which the ServerApp's own loop has trained last"
+        return f"what {self._strategy_name} has aggregated last, in the ServerApp's own loop"
 
     def note_start(self, arguments: Iterable[object]) -> None:
         """Take the initial arrays from the arguments of the app's call of `start`."""
@@ -117,20 +147,56 @@ class FinalModel:
         """Take the arrays of a message, for a loop that makes its messages without a strategy."""
         if self._is_next_round_due:
             self.note_round(message.content.array_records.values())
+        if not self.exists and not self._is_in_start:
+            self._check_sent_arrays(message)
+
+    def _check_sent_arrays(self, message: Message) -> None:
+        """Check a train message, which is all that shows the model of an app without a strategy."""
+        arrays = {
+            f"{key}/{name}": data
+            for key, record in message.content.array_records.items()
+            for name, data in _collect_arrays(record).items()
+        }
+        if not arrays or arrays == self._sent:
+            return
+        if not self._bad_counts:
+            self._bad_since = self._sent_since  # that training has made these arrays
+        self._sent = arrays
+        self._sent_since = self._count_exchanges() + 1
+        self._initial = arrays | self._initial
+        self._bad_counts = self._count_bad_values(arrays)
 
     def _note_next_arrays(self, candidates: list[SerializedArrays]) -> None:
         """Compare the last result with the arrays with which the app's own loop goes on."""
         self._is_next_round_due = False
         is_adopted = any(_are_same_values(self._arrays, arrays) for arrays in candidates)
+        self._given = self._arrays if is_adopted else candidates[0]
         if is_adopted:
+            # Arrays that the loop takes after all leave open what it does with its last ones.
+            self._has_changed_aggregate |= self._is_result_rejected
+            self._is_result_rejected = False
             self._is_result_confirmed = True
             # A loop that adds changes to a model of zeros also goes on with its first aggregate.
             if self._strategy_name and not _are_zeros(self._trained_from):
                 self._has_adopted_aggregate = True
         elif self._strategy_name:
-            self._has_changed_aggregate = True
-            self._check_values(candidates[0])  # the loop may have rejected a bad aggregate
-        self._given = self._arrays if is_adopted else candidates[0]
+            if any(_are_same_values(self._trained_from, arrays) for arrays in candidates):
+                self._given = self._trained_from
+                self._note_rejection()
+            else:
+                self._has_changed_aggregate = True
+        if self._strategy_name and self._has_finite_result:
+            self._check_values(self._given)
+
+    def _note_rejection(self) -> None:
+        """Note that the loop goes on with the arrays from which it has trained."""
+        if self._is_result_rejected:
+            return
+        self._is_result_rejected = True
+        if self._bad_counts:
+            self._has_rejected_bad = True
+        else:
+            self._has_rejected_finite = True
 
     def note_aggregate(self, model: object, strategy_name: str) -> None:
         """Take what a strategy has aggregated in a round, unless that has no arrays."""
@@ -167,9 +233,11 @@ class FinalModel:
             self._has_aggregated = True
         else:
             is_first_result = not self._strategy_name
-        is_new_training = is_first_result and not _are_same_values(self._arrays, self._given)
+        is_new_training = is_first_result and not _are_same_values(self._kept, self._given)
         if is_new_training or not self.exists:
             self._has_separate_trainings = self.exists
+            self._has_finite_training |= self.exists and not self._bad_counts
+            self._sent = {}
             self._initial = self._given
             self._first_aggregate = arrays
             self._bad_counts = {}
@@ -180,13 +248,18 @@ class FinalModel:
         self._trained_from = self._given
         self._is_next_round_due = True
         self._is_result_confirmed = False
+        self._is_result_rejected = False
         self._check_values(arrays)
+        self._has_finite_result |= not self._bad_counts
 
     def _check_values(self, arrays: SerializedArrays) -> None:
-        """Count the values of each array that are NaN, or infinite unless they have begun so."""
         if not self._bad_counts:
             self._bad_since = self._count_exchanges()
-        self._bad_counts = {}
+        self._bad_counts = self._count_bad_values(arrays)
+
+    def _count_bad_values(self, arrays: SerializedArrays) -> dict[str, int]:
+        """Count the values of each array that are NaN, or infinite unless they have begun so."""
+        counts = {}
         for name, data in arrays.items():
             values = _parse_array(data)
             if values is None or values.dtype.kind not in "fc" or np.isfinite(values).all():
@@ -199,7 +272,8 @@ class FinalModel:
                     is_bad &= values != first
                     break
             if is_bad.any():
-                self._bad_counts[name] = int(is_bad.sum())
+                counts[name] = int(is_bad.sum())
+        return counts
 
     @property
     def is_unusable(self) -> bool:
@@ -210,17 +284,34 @@ class FinalModel:
         )
 
     def check_finite(self) -> None:
-        """Raise ModelNotFinite for NaN, or for an infinity that no mask of the first model has."""
-        if not self._bad_counts:
+        """Raise ModelNotFinite for NaN, or for an infinity that no mask of the first model has.
+
+        An app may keep an earlier model if a separate training was finite, or if its loop has shown
+        that it rejects such aggregates.
+        """
+        if not self._bad_counts or self._has_finite_training:
             return
+        if self._is_unseen and self._has_rejected_bad and self._has_finite_result:
+            return
+        problem = "the app's model is not finite, and is not saved"
+        hint = (
+            "A node's training may have diverged: scale its data, or lower the rate. An array "
+            "that needs infinities must have them in the initial model."
+        )
+        if not self.exists:
+            problem = "the model that the app has last sent for training is not finite"
+        elif self._strategy_name and not self._has_finite_result:
+            problem = "no round of the app's loop has given a finite aggregate"
+        elif self._is_unseen:
+            problem = "the last aggregate is not finite, and the app's loop may have taken it"
+            hint += (
+                "\nIf the loop rejects it, pass the arrays that it keeps to the strategy's "
+                "configure_evaluate after the last round."
+            )
         values = format_count(sum(self._bad_counts.values()), "value")
         arrays = "the array" if len(self._bad_counts) == 1 else "the arrays"
         names = join_names([*map(repr, self._bad_counts)])
-        error = ModelNotFinite(
-            f"the app's model is not finite, and is not saved: {values} in {arrays} {names}",
-            "A node's training may have diverged: scale its data, or lower the rate. An array "
-            "that needs infinities must have them in the initial model.",
-        )
+        error = ModelNotFinite(f"{problem}: {values} in {arrays} {names}", hint)
         error.exchange_number = self._bad_since
         raise error
 
@@ -235,20 +326,20 @@ class FinalModel:
 
     def _pair_arrays(self) -> Iterator[tuple[str, np.ndarray, np.ndarray | None]]:
         """Yield the name of each array of floats, its values, and its initial values if any."""
-        for name, data in self._arrays.items():
+        for name, data in self._kept.items():
             values = _parse_array(data)
             if values is not None and values.dtype.kind in "fc":
                 yield name, values, _parse_numbers(self._initial.get(name, b""))
 
     def _has_changed(self) -> bool:
-        other_names = {*self._arrays, *self._initial}
+        other_names = {*self._kept, *self._initial}
         for name, values, initial in self._pair_arrays():
             if initial is None or initial.shape != values.shape:
                 return True
             if not np.allclose(values, initial, rtol=ROUNDING_SHARE, atol=0, equal_nan=True):
                 return True
             other_names.remove(name)
-        return any(self._arrays.get(name) != self._initial.get(name) for name in other_names)
+        return any(self._kept.get(name) != self._initial.get(name) for name in other_names)
 
     def save(self, folder: Path) -> str:
         """Write the arrays into a run folder; return a line that tells the user what was kept.
@@ -263,9 +354,11 @@ class FinalModel:
             return NO_MODEL_LINE
         if self._is_replaced:
             return CHANGED_AGGREGATE_LINE
+        if self._bad_counts:
+            return NOT_FINITE_LINE
         tensors = {}
         raw_names = []
-        for name, data in self._arrays.items():
+        for name, data in self._kept.items():
             tensor = _parse_tensor(data)
             if tensor is None:
                 tensor = RawTensor("uint8", (len(data),), np.frombuffer(data, np.uint8))

@@ -7,13 +7,13 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from flwr.app import Array, ArrayRecord, ConfigRecord
+from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 from flwr.common import Parameters, ndarrays_to_parameters
 from flwr.server.strategy import FedAvg as OlderFedAvg
 from flwr.serverapp.strategy import FedAvg
 from safetensors.numpy import load_file
 
-from hierfl.apps.final_model import NO_MODEL_LINE, ModelNotFinite
+from hierfl.apps.final_model import NO_MODEL_LINE, FinalModel, ModelNotFinite
 from hierfl.apps.strategy_calls import StrategyInterceptor
 from hierfl.errors import HierflError
 from hierfl.flower import Compressed
@@ -113,16 +113,95 @@ def test_an_aggregate_to_which_a_loop_adds_noise_is_in_no_file(model, file):
     assert not [*file.parent.iterdir()]
 
 
-def test_a_loop_may_reject_an_aggregate_that_is_not_finite(model):
-    class Diverging(Counting):
-        def aggregate_train(self, server_round, replies):
-            return make_record(w=[np.nan]), None
+class Diverging(Counting):
+    def __init__(self, *bad_rounds):
+        super().__init__()
+        self.bad_rounds = bad_rounds
 
-    loop(1, np.add, Diverging())
+    def aggregate_train(self, server_round, replies):
+        return make_record(w=[np.nan if server_round in self.bad_rounds else server_round]), None
+
+
+def take_finite(weights, aggregate):
+    return aggregate if np.isfinite(aggregate).all() else weights
+
+
+def show_kept(weight):
+    Counting().configure_evaluate(9, make_record(w=[weight]), ConfigRecord(), Mock())
+
+
+def test_a_search_fails_only_if_no_training_is_finite(model, file):
+    for _ in range(2):
+        train(Diverging(2), 2)
     with pytest.raises(ModelNotFinite):
         model.check_finite()
-    Diverging().configure_evaluate(1, make_record(w=[0.0]), ConfigRecord(), Mock())
+    for strategy in (Counting(), Diverging(2), Diverging(2)):
+        train(strategy, 2)
     model.check_finite()
+    assert "the last arrays are not finite" in model.save(file.parent)
+    assert not model.is_known and not [*file.parent.iterdir()]
+
+
+@pytest.mark.parametrize("bad_rounds", [(1,), (2,), (2, 3)])
+def test_a_rejected_round_leaves_the_loop_its_model(model, file, bad_rounds):
+    loop(5, take_finite, Diverging(*bad_rounds))
+    model.check_finite()
+    assert model.save(file.parent) == f"model: {file}"
+    assert load_file(file)["w"] == 5
+
+
+def test_a_loop_that_rejects_finite_aggregates_must_show_that_it_takes_the_last(model, file):
+    loop(4, lambda weights, aggregate: weights if aggregate == 3 else aggregate, Diverging())
+    assert "app-arrays" in model.save(file.parent)
+    show_kept(4.0)
+    assert model.save(file.parent) == f"model: {file}"
+
+
+def test_a_bad_last_aggregate_fails_until_the_loop_shows_what_it_keeps(model, file):
+    loop(4, take_finite, Diverging(4))
+    with pytest.raises(ModelNotFinite, match="may have taken it") as caught:
+        model.check_finite()
+    assert "configure_evaluate" in caught.value.hint
+    show_kept(3.0)
+    model.check_finite()
+    assert model.save(file.parent) == f"model: {file}"
+    assert load_file(file)["w"] == 3
+
+
+def test_a_loop_that_has_rejected_a_bad_aggregate_fails_only_if_it_sends_one_on(model, file):
+    loop(4, take_finite, Diverging(2, 4))
+    model.check_finite()
+    assert "the last arrays are not finite" in model.save(file.parent)
+    assert not model.is_known and not [*file.parent.iterdir()]
+    show_kept(np.nan)
+    with pytest.raises(ModelNotFinite, match="model is not finite"):
+        model.check_finite()
+
+
+def test_a_loop_without_a_finite_aggregate_fails(model):
+    loop(2, take_finite, Diverging(1, 2))
+    show_kept(0.0)
+    with pytest.raises(ModelNotFinite, match="no round"):
+        model.check_finite()
+
+
+def test_the_train_messages_of_an_app_without_a_strategy_are_checked():
+    exchanges = []
+    model = FinalModel(lambda: len(exchanges))
+
+    def send(weight):
+        content = RecordDict({"mask": make_record(w=[-np.inf]), "model": make_record(w=[weight])})
+        model.note_message(Mock(content=content))
+        exchanges.extend(["train", "evaluate"])
+
+    send(0.0)
+    send(1.0)
+    model.check_finite()
+    send(np.inf)
+    send(np.nan)
+    with pytest.raises(ModelNotFinite, match="1 value in the array 'model/w'") as caught:
+        model.check_finite()
+    assert caught.value.exchange_number == 3
 
 
 def test_an_older_server_may_treat_the_aggregate_as_an_update(model, file):
