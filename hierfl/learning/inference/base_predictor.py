@@ -91,9 +91,10 @@ class BasePredictor(ABC):
     def _describe_inputs(self) -> tuple[object, ...]:
         columns = self.columns
         kinds = {name: type(columns.encoders.get(at)) for at, name in enumerate(columns.names)}
-        # A device notes the dialect of its newest files in each of its models.
+        # A device notes the dialect of its newest files in each of its models. Screening decides
+        # which cells are readings, and leaves the form of the inputs as it is.
         settings = self.csv_settings.model_dump(
-            exclude={"delimiter", "decimal", "names", "columns"}
+            exclude={"delimiter", "decimal", "names", "columns", "screening", "real_values"}
         )
         return self.facts.input_kind, kinds, self.window, settings
 
