@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -11,6 +10,7 @@ from pathlib import Path
 from hierfl.clients.edge_access import EdgeAccess
 from hierfl.clients.enrolment import (
     announce_loading,
+    compare_or_skip_run,
     enrol_or_skip_run,
     load_data_or_skip_run,
     log_skipped_run,
@@ -23,12 +23,10 @@ from hierfl.clients.privacy_ledger import PrivacyLedger
 from hierfl.config import Config
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.kept_settings import list_unset_settings
-from hierfl.datastats.node_comparison import describe_own_mismatch
 from hierfl.errors import ConfigError, NodeSkipsRun
 from hierfl.learning.training.node_data import (
     NodeData,
     load_node_data,
-    require_facts,
     restrict_remarks,
 )
 from hierfl.learning.training.setup import build_environment_fingerprint, make_trainer
@@ -43,8 +41,6 @@ from hierfl.rounds.model_holders import read_descent
 from hierfl.runs.descent import Descent
 from hierfl.runs.new_rows import Hashes, save_sample_count
 from hierfl.tls.identity import NodeIdentity
-
-log = logging.getLogger(__name__)
 
 
 class TrainerLoader:
@@ -107,7 +103,7 @@ class TrainerLoader:
         config = self._config
         access = self._access
         with access.channels:
-            trainers, environment = _make_trainers(
+            trainers, environment, has_screened_out = _make_trainers(
                 config, access.upstream, access.identities, self._load_own_data
             )
         for name, trainer in trainers.items():
@@ -116,7 +112,7 @@ class TrainerLoader:
             if config.repeat is not None and config.repeat.when is not None:
                 save_sample_count(self._state_folder, name, *self._sample_counts.pop(name))
         has_tokens = any(uses_token_targets(trainer.task) for trainer in trainers.values())
-        unset_settings = list_unset_settings(config, None, has_tokens)
+        unset_settings = list_unset_settings(config, None, has_tokens, has_screened_out)
         environment = environment.with_model_options(unset_settings)
         for name, trainer in trainers.items():
             fingerprint = environment.with_model_options(trainer.model.options)
@@ -156,8 +152,8 @@ def _make_trainers(
     upstream: Mapping[str, ChildOptions],
     identities: Mapping[str, NodeIdentity | None],
     load_own_data: Callable[[str], NodeData],
-) -> tuple[dict[str, DeviceTrainer], EnvironmentFingerprint]:
-    """Return the trainer of each device, and the fingerprint that must be equal on all nodes.
+) -> tuple[dict[str, DeviceTrainer], EnvironmentFingerprint, bool]:
+    """Return each device's trainer, the fingerprint for all nodes, and `Data.has_screened_out`.
 
     A data set that the devices share is freed after it is partitioned. Devices
     with their own data enrol first. With `repeat`, devices whose data cannot be used are left out.
@@ -172,7 +168,8 @@ def _make_trainers(
             classes = query_classes(config, upstream[first], identities[first])
             shared = adopt_classes(shared, classes, first)
         environment = build_environment_fingerprint(config, shared)
-        return make_shared_data_trainers(config, upstream, shared, first), environment
+        trainers = make_shared_data_trainers(config, upstream, shared, first)
+        return trainers, environment, shared.data.has_screened_out
 
     own_data: dict[str, NodeData] = {}
     with announce_loading(config, upstream):
@@ -187,15 +184,15 @@ def _make_trainers(
             for name, data in own_data.items()
         ]
     )
-    for (name, data), merged in zip(own_data.items(), replies, strict=True):
-        if merged is not None:
-            for warning in describe_own_mismatch(config, name, require_facts(data), merged):
-                log.warning("%s", warning)
     trainers = {
         name: make_trainer(config, name, own_data[name], global_facts)
         for name, global_facts in zip(own_data, replies, strict=True)
         if global_facts is not None
+        and compare_or_skip_run(
+            config, name, own_data[name], global_facts, upstream[name], identities[name]
+        )
     }
     if not trainers:
         raise NodeSkipsRun("no device of this process takes part in this run")
-    return trainers, build_environment_fingerprint(config)
+    has_screened_out = any(own_data[name].data.has_screened_out for name in trainers)
+    return trainers, build_environment_fingerprint(config), has_screened_out

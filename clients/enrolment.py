@@ -10,9 +10,11 @@ from hierfl.clients.edge_search import EdgeSearch
 from hierfl.clients.masked import enrol_masked
 from hierfl.config import Config
 from hierfl.config.environment import EnvironmentFingerprint
+from hierfl.config.kept_settings import adopt_reader_settings
 from hierfl.datastats.class_shares import ClassShares
 from hierfl.datastats.data_warnings import compute_data_marks
 from hierfl.datastats.facts import Facts
+from hierfl.datastats.node_comparison import OtherUnitError, describe_own_mismatch
 from hierfl.errors import HierflError, PeerRefused, format_error
 from hierfl.learning.data.readers.files import TooManyDamagedFilesError
 from hierfl.learning.training.node_data import NodeData, require_facts
@@ -63,6 +65,36 @@ def enrol_or_skip_run(
             raise
         log_skipped_run(name, error)
         return None
+
+
+def compare_or_skip_run(
+    config: Config,
+    name: str,
+    data: NodeData,
+    merged: Facts,
+    upstream: ChildOptions,
+    identity: NodeIdentity | None,
+) -> bool:
+    """Log how an enrolled device's data differ from all nodes'; return whether it takes part.
+
+    Raises:
+        OtherUnitError: without `repeat`, if its table has another unit.
+    """
+    try:
+        warnings = describe_own_mismatch(config, name, require_facts(data), merged)
+    except OtherUnitError as error:
+        # Only the cloud knows whether the run began without screening.
+        kept = adopt_reader_settings(config, query_cloud_environment(config, upstream, identity))
+        if (csv := kept.data.dataset.csv) is not None and not csv.is_screened:
+            return compare_or_skip_run(kept, name, data, merged, upstream, identity)
+        report_absence(config, upstream, "its data seem to have another unit; its log says more")
+        if config.repeat is None:
+            raise
+        log_skipped_run(name, error)
+        return False
+    for warning in warnings:
+        log.warning("%s", warning)
+    return True
 
 
 def query_classes(config: Config, upstream: ChildOptions, identity: NodeIdentity | None) -> bytes:

@@ -33,7 +33,7 @@ from hierfl.datastats.data_warnings import (
 )
 from hierfl.datastats.facts import Facts, merge_facts
 from hierfl.datastats.name_matching import format_spelling_warning, group_similar_names
-from hierfl.datastats.node_comparison import describe_mismatched_nodes
+from hierfl.datastats.node_comparison import describe_mismatched_nodes, explain_other_units
 from hierfl.errors import CheckpointMismatchError, NodeSkipsRun, RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.learning.data.constant_features import remove_merged_rounding_variance
@@ -384,6 +384,7 @@ def prepare_initial_state(
                 enrolment, edges, repeats, previous_facts, common, lambda: observers.state.awaited
             )
             collector.get_stand_ins = guests.merge_by_edge
+            collector.explain_odd_children = lambda facts: explain_other_units(config, facts)
             try:
                 facts_by_edge = collector.collect_facts(attendance)
             except NodeSkipsRun as error:  # all nodes skip the run, so there is no run

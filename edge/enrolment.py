@@ -10,14 +10,20 @@ import logging
 import math
 import time
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 from hierfl.algorithms.outvoted_classes import describe_outvoted_children
 from hierfl.config import Config
+from hierfl.config.kept_settings import adopt_reader_settings
 from hierfl.datastats.class_shares import collect_class_shares
 from hierfl.datastats.data_warnings import collect_data_warnings
 from hierfl.datastats.facts import Facts, merge_facts
-from hierfl.datastats.node_comparison import describe_mismatched_nodes, describe_summed_time_steps
+from hierfl.datastats.node_comparison import (
+    describe_mismatched_nodes,
+    describe_summed_time_steps,
+    explain_other_units,
+)
 from hierfl.edge.forwarding import ProgressForwarder
 from hierfl.edge.hosting import release_while_cut_off
 from hierfl.errors import NodeSkipsRun
@@ -120,12 +126,13 @@ def enrol_cluster(
             if config.moves_devices and client.name in config.tree.clusters:
                 enrolment.run_not_begun_at = -math.inf  # another edge may hear of the run first
             enrolment.is_new_run = True
-            is_repeated = config.repeat is not None
+            config = adopt_reader_settings(config, parent_reply.common)
             collector = EnrolmentCollector(
-                enrolment, children, is_repeated, previous_facts, parent_reply.common
+                enrolment, children, config.repeat is not None, previous_facts, parent_reply.common
             )
             if config.failover is not None:
                 collector.get_stand_ins = guests.merge_by_edge
+            collector.explain_odd_children = partial(explain_other_units, config)
             collector.is_over = lambda: _has_run_begun(client, enrolment)
             with client.report_progress(make_progress_reports):
                 try:

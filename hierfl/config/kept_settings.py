@@ -36,10 +36,13 @@ READER_KEYS = (
 )
 """How data are read and split. A run that starts from a stored model keeps these keys, too."""
 
+SCREENING_KEY = "data.dataset.csv.screening"
+"""This key changes nothing in ordinary tables, so only a device with other tables needs it."""
+
 KEPT_KEYS = (
     *READER_KEYS,
     "data.constant",
-    "data.dataset.csv.screening",
+    SCREENING_KEY,
     "data.token_targets",
     "start_matching",
 )
@@ -82,11 +85,14 @@ def format_derived_options(config: Config) -> str:
 
 
 def format_set_options(config: Config, topology: Config) -> str:
-    """Return the `--set` options that give `topology` the `KEPT_KEYS` of `config`, or ""."""
+    """Return the `--set` options that give `topology` the `KEPT_KEYS` of `config`, or "".
+
+    The `SCREENING_KEY` is left out: a device that needs it is told so by its parent.
+    """
     return " ".join(
         f"--set {key}={getattr(*find_key_section(config, key))}"
         for key in sorted(KEPT_KEYS)
-        if is_key_unset(topology, key) and not is_key_unset(config, key)
+        if key != SCREENING_KEY and is_key_unset(topology, key) and not is_key_unset(config, key)
     )
 
 
@@ -102,7 +108,10 @@ def list_kept_settings(config: Config, folder: Path) -> dict[str, str]:
 
 
 def list_unset_settings(
-    config: Config, node: str | None = None, has_tokens: bool = False
+    config: Config,
+    node: str | None = None,
+    has_tokens: bool = False,
+    has_screened_out: bool = False,
 ) -> dict[str, str]:
     """Return `UNSET_OPTION` for each of the `KEPT_KEYS` that a node computes with and leaves unset.
 
@@ -110,12 +119,14 @@ def list_unset_settings(
         config: the node's configuration.
         node: the node's name; None: any device that is no board.
         has_tokens: whether the device's task is known to predict tokens.
+        has_screened_out: see `Data.has_screened_out`.
     """
     if config.app is not None or node in config.tree.children or node in list_boards(config.tree):
         return {}
     keys = sorted(KEPT_KEYS)
     keys.remove("data.class_order")  # where it matters, the models' fingerprints differ
-    keys.remove("data.dataset.csv.screening")  # it changes nothing in ordinary tables
+    if not has_screened_out:
+        keys.remove(SCREENING_KEY)
     if not has_tokens:
         keys.remove("data.token_targets")
     if not config.has_device_models:  # then a device continues no model of its own
@@ -124,9 +135,9 @@ def list_unset_settings(
 
 
 def adopt_reader_settings(config: Config, cloud_fingerprint: str) -> Config:
-    """Fill unset `READER_KEYS` from the cloud's fingerprint, for the model that an edge saves."""
+    """Fill the unset `READER_KEYS` and `SCREENING_KEY` from the cloud's fingerprint."""
     kept = EnvironmentFingerprint.from_text(cloud_fingerprint).options
-    for key in READER_KEYS:
+    for key in (*READER_KEYS, SCREENING_KEY):
         if key in kept and is_key_unset(config, key):
             section, name = find_key_section(config, key)
             words, _ = get_args(type(section).model_fields[name].annotation)  # Literal | None

@@ -46,6 +46,26 @@ MAX_COMPARED = 20
 RESAMPLING_REMEDY = "record or resample all files at one rate"
 
 
+class OtherUnitError(RefusedDataError):
+    """Some `nodes` have the range of the other nodes' tables in another unit."""
+
+    nodes: Sequence[str] = ()
+
+
+def explain_other_units(config: Config, facts: Mapping[str, Facts]) -> dict[str, str]:
+    """Return the reason by name for each node without which `describe_mismatched_nodes` passes."""
+    reasons: dict[str, str] = {}
+    while True:
+        others = {name: summary for name, summary in facts.items() if name not in reasons}
+        try:
+            describe_mismatched_nodes(config, others)
+        except OtherUnitError as error:
+            odd = [name for name in others if _name_data_holder(config, name) in error.nodes]
+            reasons |= dict.fromkeys(odd, " ".join(f"{error.message}. {error.hint}".split()))
+        else:
+            return reasons
+
+
 def describe_mismatched_nodes(config: Config, facts: Mapping[str, Facts]) -> list[str]:
     """Return at most one warning each about time steps, swapped columns, stuck sensors and units.
 
@@ -55,7 +75,7 @@ def describe_mismatched_nodes(config: Config, facts: Mapping[str, Facts]) -> lis
             that disagree, the smaller is reported; of equal groups, the later.
 
     Raises:
-        DataError: if a node's table has the range of another node's table in another unit.
+        OtherUnitError: if a node's table has the range of another node's table in another unit.
     """
     if len(facts) < 2 or not any(summary.profile for summary in facts.values()):
         return []
@@ -222,11 +242,13 @@ def _check_unit(
             if not is_target:
                 remedy += ", or set data.standardize: device"
             if finding := _describe_unit_group(column, known, group, usual):
-                raise RefusedDataError(
+                error = OtherUnitError(
                     finding,
                     f"{remedy}.\nIf the readings really differ so, set "
                     f"data.dataset.csv.real_values: [{format_inline_value(column)}].",
                 )
+                error.nodes = group
+                raise error
 
 
 def _has_real_values(config: Config, column: str) -> bool:

@@ -61,6 +61,8 @@ class EnrolmentCollector:
         describe_awaited: returns descriptions of the missing nodes, for the timeout error.
         get_stand_ins: with `failover`, returns summaries that take the place of missing children's.
         is_over: returns whether the run has begun without this node's summary.
+        explain_odd_children: returns, by name, why children are refused whose data are compatible
+            but unlike the others'. It is called once, and only with `skips_incompatible`.
     """
 
     enrolment: EnrolmentServer
@@ -71,6 +73,7 @@ class EnrolmentCollector:
     describe_awaited: Callable[[], Sequence[str]] = list
     get_stand_ins: Callable[[], Mapping[str, bytes]] = dict
     is_over: Callable[[], bool] = lambda: False
+    explain_odd_children: Callable[[Mapping[str, Facts]], Mapping[str, str]] = lambda _: {}
     _parsed: dict[bytes, Facts] = field(default_factory=dict, init=False)
 
     def collect_facts(self, attendance: AttendancePolicy) -> dict[str, Facts]:
@@ -98,6 +101,10 @@ class EnrolmentCollector:
             has_changed = self._wait_for_change(received, refused, min(seconds, STAND_IN_POLL_S))
             if not has_changed and self.is_over():
                 return {}
+        if self.skips_incompatible:
+            for name, reason in self.explain_odd_children(compatible).items():
+                self.enrolment.refuse_child(name, summaries[name], reason)
+                del compatible[name]
         # An edge for which its devices have stood in may not even run.
         self._call_roll(compatible.keys() & received.keys(), received)
         if not self._count_expected():

@@ -168,6 +168,7 @@ class CsvFile:
         sample_cells: the cells of each column in the first rows.
         default_decimal: the decimal sign of similar files; None if it is not known.
         has_decimal_commas: whether the user has confirmed that commas are decimal signs.
+        has_totals: whether a total has been left out of the rows that were read.
 
     Raises:
         UnreadableTableError: if the file has no header, or is no table.
@@ -184,6 +185,7 @@ class CsvFile:
         self.path = path
         self.source = source or TextSource(path, settings)
         self.has_decimal_commas = False
+        self.has_totals = False
         self._settings = settings
         self.default_decimal: str | None = None
         if lines is None:
@@ -470,6 +472,7 @@ class CsvFile:
         return CsvRowBlock(self.path, numbers[~is_total].tolist(), block.rows[~is_total], texts)
 
     def _report_totals(self, line: int) -> None:
+        self.has_totals = True
         warn_once_per_folder(self.path, f"without the totals in {self.source.describe_line(line)}")
 
     def _check_no_doubtful_total(self, columns: TableColumns) -> None:

@@ -26,18 +26,24 @@ def find_missing_codes(column: Array, lowest_reading: float) -> Array:
     return np.asarray(_is_among(column, MISSING_CODES) & (column < 4 * lowest_reading))
 
 
-def blank_missing_codes(column: Array) -> None:
-    """Replace the `MISSING_CODES` in a column [n] by NaN, unless its other values are like them."""
+def blank_missing_codes(column: Array) -> bool:
+    """Replace the `MISSING_CODES` in a column [n] by NaN, unless its other values are like them.
+
+    Returns:
+        Whether a cell was replaced.
+    """
     is_code = _is_among(column, MISSING_CODES)
     if not is_code.any():
-        return
+        return False
     readings = np.unique(column[~is_code & np.isfinite(column)])
     if not len(readings):
-        return
+        return False
     lowest = readings[0]
     if len(readings) < MIN_DENSE_VALUES:  # further readings could be lower
         lowest -= readings[-1] - readings[0]
-    column[find_missing_codes(column, lowest)] = np.nan
+    is_missing = find_missing_codes(column, lowest)
+    column[is_missing] = np.nan
+    return bool(is_missing.any())
 
 
 def find_doubtful_code(column: Array) -> float | None:

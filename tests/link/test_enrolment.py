@@ -112,6 +112,17 @@ def test_one_of_several_runs_begins_without_children_whose_data_do_not_fit(
         assert server.get_refusals()["pi-3"][1] == "its disk is broken"
 
 
+def test_one_of_several_runs_begins_without_an_odd_child(pool: ThreadPoolExecutor) -> None:
+    with parent() as server:
+        collector = EnrolmentCollector(server, NAMES, skips_incompatible=True)
+        collector.explain_odd_children = lambda _: {"pi-1": "it has another unit"}
+        waiting = start(pool, server, **FACTS)
+        assert [*collector.collect_facts(ALL)] == ["pi-2", "pi-3"]
+        with pytest.raises(PeerRefused, match="it has another unit"):
+            waiting[0].result(LIMIT_S)
+        publish_facts(server, FACTS["pi-2"])
+
+
 def test_a_parent_whose_children_all_sit_out_does_so_itself() -> None:
     with parent() as server:
         for name in NAMES:

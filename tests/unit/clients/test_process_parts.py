@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
 
 from hierfl.clients import enrolment, model_saving
@@ -11,8 +12,12 @@ from hierfl.clients.data_loading import TrainerLoader
 from hierfl.clients.edge_access import EdgeAccess
 from hierfl.clients.model_saving import DeviceModelSaver
 from hierfl.config import Config, load_config
+from hierfl.config.environment import EnvironmentFingerprint
+from hierfl.config.kept_settings import SCREENING_KEY
+from hierfl.datastats.node_comparison import OtherUnitError, explain_other_units
 from hierfl.errors import ConfigError, HierflError, NodeSkipsRun
 from hierfl.file_names import NodeFiles
+from hierfl.learning.training.node_data import load_node_data
 from hierfl.planning.plan import resolve_config
 from hierfl.rounds.outcome import Outcome
 
@@ -135,3 +140,27 @@ def test_a_run_is_finished_after_its_model_and_downloads_come_last(
     assert events == at_once
     saver.fetch_missed_models()
     assert events == at_once + later
+
+
+@pytest.mark.medium
+def test_a_device_in_fahrenheit_sits_out_unless_the_run_has_no_screening(
+    make_access, edge, monkeypatch, tmp_path
+):
+    config, access = make_access(REPEAT)
+    celsius = np.random.default_rng(0).normal(21, 1, (300, 2))
+    for name, rows in (("pi-1", celsius), ("pi-2", celsius * 1.8 + 32)):
+        (tmp_path / name).mkdir()
+        np.savetxt(tmp_path / name / "log.csv", rows, "%.2f", ",", header="a,b", comments="")
+    usual, odd = (load_node_data(config, name) for name in access.upstream)
+    reasons = explain_other_units(config, {"pi-1": usual.facts, "pi-2": odd.facts})
+    assert [*reasons] == ["pi-2"] and "real_values" in reasons["pi-2"]
+    cloud = Mock(return_value="")
+    monkeypatch.setattr(enrolment, "query_cloud_environment", cloud)
+    arguments = "pi-2", odd, usual.facts, access.upstream["pi-2"], None
+    assert not enrolment.compare_or_skip_run(config, *arguments)
+    edge.sit_out.assert_called_once()
+    once = config.model_copy(update={"repeat": None})
+    with pytest.raises(OtherUnitError):
+        enrolment.compare_or_skip_run(once, *arguments)
+    cloud.return_value = EnvironmentFingerprint(options={SCREENING_KEY: "none"}).to_text()
+    assert enrolment.compare_or_skip_run(once, *arguments)

@@ -11,6 +11,7 @@ from hierfl.config import Config, load_config
 from hierfl.config.environment import EnvironmentFingerprint
 from hierfl.config.kept_settings import (
     adopt_reader_settings,
+    format_set_options,
     list_kept_settings,
     list_unset_settings,
     restore_kept_settings,
@@ -50,7 +51,7 @@ def test_a_device_is_told_all_that_the_migration_adds(tmp_path: Path, number: in
     config, cloud = store_run(tmp_path, number)
     options = list_missing_options(cloud, load_config(tmp_path / "tree.yaml"), "east-0")
     assert bool(options) == (number < 4)
-    if number < 9:  # no device has to be told this key, but the cloud keeps it
+    if number < 9:  # a device with ordinary tables is not told this key, but the cloud keeps it
         options.append("data.dataset.csv.screening=none")
     device = load_config(tmp_path / "tree.yaml", options)
     assert device.to_yaml() == config.to_yaml() == load_config(tmp_path / "config.yaml").to_yaml()
@@ -61,8 +62,7 @@ def test_an_edge_needs_no_key_and_saves_those_of_readers(tmp_path: Path) -> None
     config, cloud = store_run(tmp_path, 1)
     edge = load_config(tmp_path / "tree.yaml")
     assert not list_missing_options(cloud, edge, "east")
-    kept = config.data.dataset.csv.model_copy(update={"screening": None})
-    assert adopt_reader_settings(edge, cloud.to_text()).data.dataset.csv == kept
+    assert adopt_reader_settings(edge, cloud.to_text()).data.dataset.csv == config.data.dataset.csv
     unknown = EnvironmentFingerprint(options={"data.split": "unknown"})
     assert adopt_reader_settings(edge, unknown.to_text()) == edge
 
@@ -78,3 +78,11 @@ def test_a_node_may_choose_another_value_itself(tmp_path: Path) -> None:
     _, cloud = store_run(tmp_path, 3)
     options = ["data.split=latest", "data.dataset.csv.rules=full"]
     assert not list_missing_options(cloud, load_config(tmp_path / "tree.yaml", options), "east-0")
+
+
+def test_only_a_device_that_has_screened_something_out_needs_the_key(tmp_path: Path) -> None:
+    config, cloud = store_run(tmp_path, 8)
+    topology = load_config(tmp_path / "tree.yaml")
+    assert not format_set_options(config, topology)
+    device = EnvironmentFingerprint(options=list_unset_settings(topology, has_screened_out=True))
+    assert cloud.format_missing_settings(device) == "--set data.dataset.csv.screening=none"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import copy
 from pathlib import Path
 
 import numpy as np
@@ -117,6 +118,11 @@ def test_a_model_answers_a_code_like_an_empty_cell(tmp_path):
     run = hierfl.run(topology, runtime="memory", out=tmp_path / "run", progress=False)
     answers = hierfl.load_model(run.folder).predict({"a": [20, 20], "b": [-999, None]})
     assert np.isfinite(answers[0]) and answers[0] == answers[1]
+    model = hierfl.load_model(run.folder).predictor
+    stored = copy(model)
+    keys = {"screening": "none", "real_values": ("a",)}
+    stored.csv_settings = model.csv_settings.model_copy(update=keys)
+    stored.check_same_inputs(model)
 
 
 def test_a_stored_run_keeps_all_its_rows_and_columns(tmp_path):
@@ -126,6 +132,12 @@ def test_a_stored_run_keeps_all_its_rows_and_columns(tmp_path):
     write(tmp_path, [[*row, "Ana"] for row in (*numbers, numbers.sum(0))], "a,b,c,name")
     data = read_csv(config.data.dataset.csv, tmp_path, "none")
     assert len(as_samples(data.train)) == 42 and data.categories == {"name": ("Ana",)}
+
+
+@pytest.mark.parametrize("more", [[], [ROWS.sum(0)], [["Total", 1, 2]], [[11, -999, 12]]])
+def test_data_say_whether_something_was_screened_out(tmp_path, more):
+    write(tmp_path, [*ROWS, *more])
+    assert read_csv(Csv(), tmp_path, "none").has_screened_out == bool(more)
 
 
 def test_a_run_with_names_ends_with_exit_code_2(tmp_path):

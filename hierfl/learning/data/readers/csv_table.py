@@ -275,6 +275,7 @@ def read_csv(
         columns=feature_names,
         categories=categories,
         raw=True,
+        has_screened_out=any(split.has_screened_out for split in splits),
         allows_nan=settings.fills_with_mean,
         origins=None if window else splits[0].row_origins,
         remarks=remarks or (),
@@ -555,6 +556,7 @@ class _CsvSplitRows:
         rows: the rows with f features and k targets, [n, f + k].
         low: the minimum of each column before rounding to `dtype`, float64 [f + k].
         high: the maximum of each column before rounding to `dtype`, float64 [f + k].
+        has_screened_out: whether a total or a fault code has been left out.
         recordings: the recordings of the kept rows, which `clean_and_order_rows` has returned.
         row_origins: the file, series and time of each kept row; empty with `window`.
         order: the index that each kept row had in `rows`; may be empty if no index has changed.
@@ -600,6 +602,7 @@ class _CsvSplitRows:
         self.low = self.high = np.full(len(columns.names), np.nan)
         read_skipping_unreadable(files, self._append_file, unreadable)
         self.rows = np.frombuffer(self._values, self._dtype).reshape(-1, len(columns.names))
+        self.has_screened_out = any(file.has_totals for file in files)
         self._blank_fault_codes(files)
 
     def _append_file(self, file: CsvFile) -> None:
@@ -655,7 +658,7 @@ class _CsvSplitRows:
         """Make missing values of codes such as -999; raise a DataError for a doubtful code."""
         for place in self._columns.list_screened_positions(self._settings):
             column = self.rows[:, place]
-            blank_missing_codes(column)
+            self.has_screened_out |= blank_missing_codes(column)
             if (code := find_doubtful_code(column)) is not None:
                 raise self._make_code_error(files, place, code)
         classes = self._columns.encoders.get(self._feature_count)
@@ -663,7 +666,7 @@ class _CsvSplitRows:
         if classes is not None and self._settings.is_screened and target == ABSENT_COLUMN:
             numbers = np.array([parse_number(name) for name in classes.names], np.float64)
             numbers[np.isnan(numbers)] = 0
-            blank_missing_codes(numbers)
+            self.has_screened_out |= blank_missing_codes(numbers)
             is_code = np.isin(self.rows[:, -1], np.flatnonzero(np.isnan(numbers)))
             self.rows[is_code, -1] = np.nan
 
