@@ -45,7 +45,8 @@ class UserCodeBundle:
             as a whole, or one without visible entries, which a loader may count as a class.
         app_name: the name of an app's folder, with which all paths begin; "" without an app.
         warnings: a sentence for each entry of `include_files` that does not do what it says.
-        ignored_imports: the modules that Git ignores, although the code cannot do without them.
+        ignored_imports: the modules that Git ignores, and the code imports outside `try` and `if`.
+        ignored_top_imports: those of them without which the code cannot even be imported.
         modules_with_keys: the modules in `paths` that have a private key, and are not listed.
     """
 
@@ -57,6 +58,7 @@ class UserCodeBundle:
     app_name: str = ""
     warnings: tuple[str, ...] = ()
     ignored_imports: tuple[str, ...] = ()
+    ignored_top_imports: tuple[str, ...] = ()
     modules_with_keys: tuple[str, ...] = ()
 
     @cached_property
@@ -105,8 +107,8 @@ class UserCodeBundle:
 
     def check_imports(self) -> None:
         """Raise ConfigError if other machines could not import the code without ignored modules."""
-        if self.ignored_imports:
-            names = [path.removeprefix(f"{self.app_name}/") for path in self.ignored_imports]
+        if self.ignored_top_imports:
+            names = [path.removeprefix(f"{self.app_name}/") for path in self.ignored_top_imports]
             raise ConfigError(
                 "include_files",
                 f"your code imports {join_names(names)}, which Git ignores, so no node gets it",

@@ -13,6 +13,7 @@ import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from pathspec import GitIgnoreSpec
@@ -36,11 +37,15 @@ class _IgnoreRule:
         """Whether the rule is like `*` or `runs/**`."""
         return not self.name.strip("*")
 
-    def match_path(self, path: Path, is_folder: bool) -> bool:
-        """Return whether the pattern matches this very path, which lies below `folder`."""
+    @cached_property
+    def _prefix(self) -> str:
+        return self.folder.as_posix().removesuffix("/") + "/"
+
+    def match_path(self, path: str, is_folder: bool) -> bool:
+        """Return whether the pattern matches this very POSIX path, which lies below `folder`."""
         if self.is_for_folders and not is_folder:
             return False
-        return self.spec.match_file(path.relative_to(self.folder).as_posix() + _END_MARK)
+        return self.spec.match_file(path.removeprefix(self._prefix) + _END_MARK)
 
 
 class GitIgnoreRules:
@@ -82,12 +87,8 @@ class GitIgnoreRules:
     def _list_names(self, path: Path, is_folder: bool) -> tuple[str, ...]:
         if path in self._own_places or path == path.parent:
             return ()
-        if is_folder and _is_repository(path):
-            return ()
-        if path.parent not in self._names_by_folder:
-            self._names_by_folder[path.parent] = self._list_names(path.parent, is_folder=True)
         # Git does not look into an ignored folder, whatever `!` says.
-        if names := self._names_by_folder[path.parent]:
+        if names := self._list_folder_names(path.parent):
             return names
         rule = self._find_ignoring_rule(path, is_folder)
         if rule is None:
@@ -96,11 +97,20 @@ class GitIgnoreRules:
             return (path.name, path.parent.name)
         return (path.name, rule.name)
 
+    def _list_folder_names(self, folder: Path) -> tuple[str, ...]:
+        if folder not in self._names_by_folder:
+            names = self._list_names(folder, is_folder=True)
+            if names and _is_repository(folder) and self._is_tracked(folder):  # a submodule
+                names = ()
+            self._names_by_folder[folder] = names
+        return self._names_by_folder[folder]
+
     def _find_ignoring_rule(self, path: Path, is_folder: bool) -> _IgnoreRule | None:
         if path == path.parent:
             return None
+        text = path.as_posix()
         for rule in reversed(self._list_rules(path.parent)):
-            if rule not in self._void_rules and rule.match_path(path, is_folder):
+            if rule not in self._void_rules and rule.match_path(text, is_folder):
                 if rule.is_negation:
                     return None
                 return rule
@@ -119,13 +129,15 @@ class GitIgnoreRules:
             self._rules_by_folder[folder] = rules
         return self._rules_by_folder[folder]
 
-    def _is_tracked(self, file: Path) -> bool:
-        top = next(filter(_is_repository, file.parents), None)
-        if top is None:
+    def _is_tracked(self, path: Path) -> bool:
+        """Return whether the repository whose rule ignores a path tracks it all the same."""
+        top = next(filter(_is_repository, path.parents), None)
+        # What an ignored clone tracks says nothing to the repository around it.
+        if top is None or self._list_folder_names(top):
             return False
         if top not in self._tracked_by_top:
             self._tracked_by_top[top] = {*_ask_git(top, "ls-files", "-z").split("\0")}
-        return file.relative_to(top).as_posix() in self._tracked_by_top[top]
+        return path.relative_to(top).as_posix() in self._tracked_by_top[top]
 
 
 def _is_repository(folder: Path) -> bool:

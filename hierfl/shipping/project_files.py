@@ -94,9 +94,8 @@ class _CodeWalker:
             routes=routes,
             app_name=self._folder.name if rules.is_app else "",
             warnings=tuple(map(escape_unprintable, self._iter_warnings())),
-            ignored_imports=tuple(
-                file.relative_to(root).as_posix() for file in self._list_ignored_imports()
-            ),
+            ignored_imports=self._list_ignored_imports(root, in_functions=True),
+            ignored_top_imports=self._list_ignored_imports(root, in_functions=False),
             modules_with_keys=tuple(
                 file.relative_to(root).as_posix() for file in sent if self._has_unlisted_key(file)
             ),
@@ -108,16 +107,18 @@ class _CodeWalker:
             return False
         return has_private_key(read_head(file))
 
-    def _list_ignored_imports(self) -> list[Path]:
-        """Return the modules that Git ignores, although the code cannot do without them."""
+    def _list_ignored_imports(self, root: Path, in_functions: bool) -> tuple[str, ...]:
+        """Return the modules that Git ignores, although the code imports them."""
         ignored = {
             file
             for file, route in self._routes.items()
-            if route.reason is FileReason.IGNORED and file.suffix == ".py"
+            if route.reason is FileReason.IGNORED and is_code(file.name)
         }
         if not ignored:
-            return []
-        return sorted(ignored & find_needed_modules(self._folder, self._rules.named_modules))
+            return ()
+        modules = self._rules.named_modules
+        needed = find_needed_modules(self._folder, modules, in_functions=in_functions)
+        return tuple(file.relative_to(root).as_posix() for file in sorted(ignored & needed))
 
     def _add_modules(self, modules: Iterable[str], is_named: bool) -> None:
         """Add some modules of the folder, and all that they import from it."""

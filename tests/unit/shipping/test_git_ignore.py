@@ -144,7 +144,8 @@ def test_ignored_data_reach_their_node_and_no_secret_beside_them_does() -> None:
     ("code", "is_needed"),
     [
         ("from ._version import number", True),
-        ("def build():\n  from lab import _version", True),
+        ("def build():\n  from lab import _version", False),
+        ("class Net:\n  from lab import _version", True),
         ("try:\n  from . import _version\nexcept ImportError:\n  pass", False),
         ("", False),
     ],
@@ -157,9 +158,38 @@ def test_an_ignored_module_stays_and_is_asked_for_if_the_code_needs_it(code, is_
         with pytest.raises(ConfigError, match=r"imports lab/_version\.py"):
             MountedUserFiles(configure(), Path("tree.yaml"))
     else:
-        MountedUserFiles(configure(), Path("tree.yaml"))
+        notice = MountedUserFiles(configure(), Path("tree.yaml")).code.describe_other_files()
+        assert "  lab/_version.py, 0 B: Git ignores it" in notice
     listed = MountedUserFiles(configure("include_files=[_version.py]"), Path("tree.yaml"))
     assert {"lab/__init__.py", "lab/_version.py"} <= {*listed.code.paths}
+
+
+@pytest.mark.parametrize("name", ["fast.cpython-311-x86_64-linux-gnu.so", "fast.pyd"])
+def test_an_ignored_compiled_module_is_asked_for_unless_its_source_is_sent(name) -> None:
+    ignore("*.so *.pyd", f"lab/{name} lab/faster.so")
+    Path("lab/__init__.py").write_text("from .fast import add")
+    with pytest.raises(ConfigError, match=f"imports lab/{name}, which"):
+        list_project_files(configure()).check_imports()
+    list_project_files(configure(f"include_files=[{name}]")).check_imports()
+    Path("lab/fast.py").touch()
+    list_project_files(configure()).check_imports()
+
+
+@needs_git
+@pytest.mark.parametrize("rule", ["private/", "lab/private", "clones/"])
+def test_an_ignored_clone_stays_unless_it_is_a_submodule(rule) -> None:
+    clone = "lab/private"
+    if rule == "clones/":
+        clone = "lab/clones/private"
+    ignore(rule, f"{clone}/users.csv")
+    run_git("init")
+    run_git("init", clone)
+    run_git("-C", clone, "add", "users.csv")
+    run_git("-C", clone, "-c", "user.name=A", "-c", "user.email=a@example.org", "commit", "-m", "a")
+    assert run_git("check-ignore", f"{clone}/users.csv")
+    assert list_sent() == {"lab/words.txt"}
+    run_git("add", "--force", clone)
+    assert list_sent() == {"lab/words.txt", f"{clone}/users.csv"}
 
 
 def test_an_app_leaves_ignored_files_behind_too() -> None:
@@ -225,7 +255,7 @@ def test_an_export_that_needs_an_ignored_file_is_refused(hierfl, name, line) -> 
 
 def test_a_nodes_own_model_keeps_only_the_ignored_modules_that_it_imports() -> None:
     ignore("_version.py login.py users.csv", "lab/_version.py lab/login.py lab/users.csv")
-    Path("lab/__init__.py").write_text("from . import _version")
+    Path("lab/__init__.py").write_text("def build():\n  from . import _version")
     for folder, kept in (("a.model", {"_version.py"}), ("shared", set())):
         with replace_model_folder(Path(folder), configure()) as new:
             assert {file.name for file in new.glob("lab/*")} == {"__init__.py", "words.txt", *kept}
