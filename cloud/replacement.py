@@ -32,6 +32,7 @@ MAX_RECALL_LOSS = 0.1
 """How far the mean recall of the known classes may fall while `evaluate.metric` does not."""
 
 _DATA_REMEDY = "Keep such rows in the logs, or in test data at the cloud"
+_RANGE_REMEDY = "Let the logs span all seasons and states, or put test data with them at the cloud"
 _DEVICE_REMEDY = "Bring the devices back, or put test data at the cloud"
 
 
@@ -139,7 +140,8 @@ class ModelReplacement:
         # The noise of differential privacy would pass for a change of the data.
         has_ranges = self._config.data.validation and not self._config.is_noisy
         if has_ranges and (columns := self._scope.list_lost_columns(known)):
-            return f"the data lack values of {join_names(columns, 5)} that it knows. {_DATA_REMEDY}"
+            names = join_names(columns, 5)
+            return f"the data lack values of {names} that it knows. {_RANGE_REMEDY}"
         return ""
 
     def _find_device_gap(self, known: ModelScope) -> str:

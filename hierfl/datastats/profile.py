@@ -14,9 +14,10 @@ from typing import Annotated, Any
 
 import numpy as np
 import numpy.typing as npt
-from pydantic import Field
+from pydantic import Field, StrictBool
 
 from hierfl.datastats.name_matching import ABSENT_COLUMN, match_column_names
+from hierfl.migrate.pickles import add_dataclass_fields
 from hierfl.protocol.typed_json import (
     MAX_COUNT,
     FiniteNumber,
@@ -41,6 +42,9 @@ MAX_TIME_STEPS = 16
 MAX_STEP_RATIO = 1.15
 """Time steps up to this ratio are the same: the lengths of months are, 50 and 60 Hz are not."""
 
+RISES_PER_RESET = 20
+"""A counter rises at least this often for each start, after a reboot or in another file."""
+
 _NORMAL_99TH_PERCENTILE = 2.33
 
 TimeStepCount = tuple[Annotated[FiniteNumber, Field(gt=0)], JsonCount]
@@ -59,6 +63,7 @@ class ColumnRange:
         min_level: the lowest level; 0 if all values are 0.
         max_level: the highest level; 0 if all values are 0.
         repeats: the longest run of equal values, rounded up to a power of 2; 0: unknown.
+        is_counter: whether the values only grow at some node, apart from rare resets.
     """
 
     low: FiniteNumber
@@ -66,6 +71,11 @@ class ColumnRange:
     min_level: NonNegativeNumber
     max_level: NonNegativeNumber
     repeats: JsonCount = 0
+    is_counter: StrictBool = False
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        add_dataclass_fields(self)
 
     @classmethod
     def from_values(cls, column: npt.NDArray[Any]) -> ColumnRange | None:
@@ -79,6 +89,7 @@ class ColumnRange:
         levels = np.median(sizes[len(sizes) % length :].reshape(-1, length), axis=1)
         changes = np.flatnonzero(values[1:] != values[:-1])
         repeats = int(np.diff(changes, prepend=-1, append=len(values) - 1).max())
+        resets = int(np.count_nonzero(values[1:] < values[:-1]))
         low, high = np.quantile(values, [0.01, 0.99]).tolist()
         # Rounded to about a hundredth of the width, so that no exact reading leaves a device.
         digits = 1 - math.floor(math.log10(high - low or abs(high) / 100 or 1))
@@ -88,6 +99,7 @@ class ColumnRange:
             float(f"{levels.min():.2g}"),
             float(f"{levels.max():.2g}"),
             1 << (repeats - 1).bit_length(),
+            len(changes) - resets >= RISES_PER_RESET * (resets + 1),
         )
 
     @classmethod
@@ -119,6 +131,7 @@ class ColumnRange:
             min(self.min_level or other.min_level, other.min_level or self.min_level),
             max(self.max_level, other.max_level),
             max(self.repeats, other.repeats),
+            self.is_counter or other.is_counter,
         )
 
     def __str__(self) -> str:

@@ -13,12 +13,14 @@ from pathlib import Path
 from pydantic import BaseModel, FiniteFloat, NonNegativeFloat
 
 from hierfl.datastats.facts import Facts, FeatureMoments
+from hierfl.datastats.mismatches import name_numeric_inputs
 from hierfl.datastats.name_matching import (
     ABSENT_COLUMN,
     INDICATOR_SUFFIX,
     match_column_names,
     normalize_class_name,
 )
+from hierfl.datastats.profile import select_ranges
 from hierfl.file_names import RunFiles
 from hierfl.runs.baseline_file import Text
 from hierfl.units import join_names
@@ -27,6 +29,12 @@ KNOWN_REACH = 1.5
 COVERED_REACH = 2.5
 """How many deviations around their mean a model knows of its data, and present data cover."""
 
+COVERED_MARGIN = 0.25
+"""The share of their distance by which present data cover more than their percentiles."""
+
+MAX_OUTLIER_SHIFT = 1 / 3
+"""How many deviations outliers can move a mean, if they are at most a tenth of the values."""
+
 MAX_ABSENT_SHARE = 0.1
 """The share of a model's devices that a comparison may lack; some of a fleet are always off."""
 
@@ -34,11 +42,12 @@ _ROUNDING_TOLERANCE = 1e-6
 
 
 class ColumnSpread(BaseModel):
-    """The number, the mean and the standard deviation of a column's values."""
+    """The number, mean, standard deviation, and 1st and 99th percentile of a column's values."""
 
     count: int
     mean: FiniteFloat
     deviation: NonNegativeFloat
+    percentiles: tuple[FiniteFloat, FiniteFloat] | None = None
 
     def may_include(self, earlier: ColumnSpread) -> bool:
         """Return whether these values can be the earlier values and further ones."""
@@ -48,9 +57,21 @@ class ColumnSpread(BaseModel):
 
     def covers(self, earlier: ColumnSpread) -> bool:
         """Return whether these values reach as far as the usual ones of the earlier values."""
-        distance = abs(earlier.mean - self.mean) + KNOWN_REACH * earlier.deviation
+        if self.may_include(earlier):
+            return True
+        known = [earlier.mean + sign * KNOWN_REACH * earlier.deviation for sign in (-1, 1)]
         reach = COVERED_REACH * self.deviation + _ROUNDING_TOLERANCE * abs(self.mean)
-        return self.may_include(earlier) or distance <= reach
+        covered = [self.mean - reach, self.mean + reach]
+        # One spike widens a deviation at will, but hardly moves the percentiles or the mean.
+        if self.percentiles and earlier.percentiles:
+            low, high = earlier.percentiles
+            known = [min(max(end, low), high) for end in known]
+            low, high = self.percentiles
+            margin = COVERED_MARGIN * (high - low)
+            covered += [low - margin, high + margin]
+        elif abs(earlier.mean - self.mean) <= MAX_OUTLIER_SHIFT * earlier.deviation:
+            return True
+        return min(covered) <= min(known) and max(known) <= max(covered)
 
 
 class ModelScope(BaseModel):
@@ -58,7 +79,7 @@ class ModelScope(BaseModel):
 
     Attributes:
         classes: the classes in the data.
-        columns: for a task without classes, the numeric inputs and targets by name.
+        columns: for a task without classes, the inputs and targets by name, except counters.
         tested_classes: the classes of which the model has recognized a held-out sample.
         devices: the devices that have taken part with their own data.
         evaluators: how many devices have evaluated the model; 0 if the cloud has.
@@ -75,9 +96,20 @@ class ModelScope(BaseModel):
         """Return the classes and columns of a summary that has not adopted a model's scaling."""
         if facts.labels:
             return cls(classes=[str(label) for label in facts.labels])
-        inputs = _measure_columns(facts.inputs, facts.columns, "input")
-        numbers = {name: inputs[name] for name in inputs if not name.endswith(INDICATOR_SUFFIX)}
-        return cls(columns=numbers | _measure_columns(facts.targets, target_names, "target"))
+        inputs = _measure_columns(facts.inputs, facts.columns, "feature")
+        targets = _measure_columns(facts.targets, target_names, "target")
+        columns = {name: inputs[name] for name in inputs if not name.endswith(INDICATOR_SUFFIX)}
+        ranges = facts.profile.ranges if facts.profile else {}
+        if targets and not ranges:
+            # Any of these inputs could be a counter, so the targets have to show what is lost.
+            for name in name_numeric_inputs(facts).values():
+                columns.pop(name, None)
+        columns |= targets
+        for name, usual in select_ranges(ranges, [*columns]).items():
+            columns[name].percentiles = (usual.low, usual.high)
+            if usual.is_counter:  # its earlier values never come back
+                del columns[name]
+        return cls(columns=columns)
 
     def list_lost_columns(self, known: ModelScope) -> list[str]:
         """Return the columns whose values do not cover those that a model knows."""

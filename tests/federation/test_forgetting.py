@@ -12,10 +12,12 @@ from hierfl import load_model
 from hierfl.cloud.replacement import _compute_mean_recall
 from hierfl.cloud.views.state import RunState
 from hierfl.config import load_config
+from hierfl.datastats.facts import Facts, FeatureMoments
+from hierfl.datastats.profile import DataProfile, measure_ranges
 from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.planning.plan import resolve_config
 from hierfl.runs.baseline_file import ClassCounts
-from hierfl.runs.model_scope import ColumnSpread, ModelScope
+from hierfl.runs.model_scope import ModelScope
 from hierfl.runs.repeated import NextRun, find_last_model, format_run_history
 
 LEVELS = {"normal": (50, 60), "leak": (44, 60), "blockage": (56, 60), "bearing": (50, 66)}
@@ -103,22 +105,62 @@ def test_a_range_that_has_left_the_log_keeps_a_regression(tmp_path):
     assert "the data lack values of flow" in run_night(tmp_path, *REGRESSION)
 
 
-def describe_values(values):
-    spread = ColumnSpread(count=len(values), mean=values.mean(), deviation=values.std())
-    return ModelScope(columns={"x": spread})
+def test_a_counter_in_a_rolling_log_lets_the_models_be_compared(tmp_path):
+    (tmp_path / "a").mkdir()
+    for start in (0, 1000):
+        rows = [f"{start + row},{row % 7},{2 * (row % 7)}\n" for row in range(200)]
+        (tmp_path / "a/log.csv").write_text(f"hours,flow,heat\n{''.join(rows)}")
+        columns = "data.dataset.csv={target: heat, features: [hours, flow]}"
+        assert run_night(tmp_path, "task=regression", columns) in ("", "loss", "mse", "mae")
 
 
-def test_a_growing_log_loses_no_range_but_a_sliding_one_does_in_the_end():
-    grown = np.concatenate([np.arange(100.0), np.full(5000, 99.0)])
-    assert not describe_values(grown).list_lost_columns(describe_values(grown[:100]))
-    known = describe_values(np.arange(100.0))
-    lost = []
-    for start in range(0, 60, 5):
-        scope = describe_values(np.arange(100.0) + start)
-        lost.append(bool(scope.list_lost_columns(known)))
-        scope.inherit_columns(known)
-        known = scope
-    assert not lost[1] and lost[-1]
+def list_losses(logs, has_ranges):
+    """Return the lost columns of each night after the first; a log has the columns x and y."""
+    losses = []
+    known = None
+    for x, y in logs:
+        ranges = measure_ranges([("x", x), ("y", y)]) if has_ranges else {}
+        inputs, targets = FeatureMoments.of(x[:, None]), FeatureMoments.of(y[:, None])
+        profile = DataProfile(ranges)
+        facts = Facts(len(x), (1,), columns=("x",), inputs=inputs, targets=targets, profile=profile)
+        scope = ModelScope.from_facts(facts, ["y"])
+        if known is not None:
+            losses.append(scope.list_lost_columns(known))
+            scope.inherit_columns(known)
+        if not (losses and losses[-1]):
+            known = ModelScope.model_validate_json(scope.model_dump_json())
+    return losses
+
+
+@pytest.mark.parametrize("has_ranges", [True, False])
+@pytest.mark.parametrize("spike", [150, -1e6])
+def test_a_past_spike_or_a_counter_is_no_lost_range(spike, has_ranges):
+    values = np.random.default_rng(0).normal(20, 1, 9000)
+    values[700] = spike
+    logs = [values[start : start + 300] for start in range(0, 8700, 100)]
+    assert not any(list_losses([(log, log) for log in logs], has_ranges))
+    counted = [(np.arange(300.0) + 100 * night, log) for night, log in enumerate(logs)]
+    assert not any(list_losses(counted, has_ranges))
+
+
+@pytest.mark.parametrize("has_ranges", [True, False])
+def test_a_log_that_slides_out_of_winter_loses_a_range_but_a_long_one_does_not(has_ranges):
+    days = np.arange(2 * 365 * 24) / 24
+    cold = 10 * np.cos(2 * np.pi * days / 365) + np.random.default_rng(0).normal(0, 2, len(days))
+
+    def list_nights(spans):
+        logs = [cold[24 * first : 24 * last] for first, last in spans]
+        return list_losses([(10 - log, log) for log in logs], has_ranges)
+
+    month = list_nights((day, day + 30) for day in range(0, 180, 5))
+    assert not month[0] and "y" in month[-1]
+    assert not any(list_nights((day, day + 365) for day in range(0, 365, 5)))
+    assert not any(list_nights((0, day) for day in range(30, 730, 10)))
+
+
+def test_an_input_that_loses_both_ends_is_found_although_the_target_keeps_its_range():
+    x = np.random.default_rng(0).uniform(-10, 10, 500)
+    assert list_losses([(x, np.sin(3 * x)), (x / 5, np.sin(0.6 * x))], True) == [["x"]]
 
 
 def test_a_rare_class_counts_as_much_as_a_frequent_one():
