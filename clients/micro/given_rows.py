@@ -96,19 +96,23 @@ def _is_plain(config: Config, file: Path) -> bool:
         required = [feature for feature in features if feature not in (csv.optional or ())]
         unseen = {*match_column_names(required, names)}
         numbers = []
+        text = []
         for cells in rows:
             numbers.append([math.nan] * len(names))
             if cells is None or ABSENT_COLUMN in unseen:
                 return False
+            text.append(",".join(cells))
             if len(cells) == len(names):
                 numbers[-1] = [*map(client.parse_number, cells)]
                 unseen = {i for i in unseen if math.isnan(numbers[-1][i])}
     if not numbers:
         return True
-    return not (unseen or (csv.is_screened and _has_totals_or_codes(np.array(numbers, float))))
+    return not (
+        unseen or (csv.is_screened and _has_totals_or_codes(np.array(numbers, float), text))
+    )
 
 
-def _has_totals_or_codes(rows: Array) -> bool:
+def _has_totals_or_codes(rows: Array, text: list[str]) -> bool:
     """Return whether rows [n, f] have numbers that the reader leaves out, and a board would not."""
-    has_total = TotalRowFinder(rows.shape[1]).find_totals(rows, np.arange(len(rows)), (), 0).any()
+    has_total = TotalRowFinder(rows.shape[1]).find_totals(rows, np.arange(len(rows)), text, 0).any()
     return bool(has_total or np.isin(rows, MISSING_CODES).any())

@@ -476,7 +476,7 @@ class CsvFile:
         warn_once_per_folder(self.path, f"without the totals in {self.source.describe_line(line)}")
 
     def _check_no_doubtful_total(self, columns: TableColumns) -> None:
-        """Raise a DataError if the first or the last of the rows that were read may be a total."""
+        """Raise a DataError if one of the rows that were read may be a total."""
         if self._total_finder is None or (cell := self._total_finder.find_doubtful_cell()) is None:
             return
         line, index = cell

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from statistics import median
 
 import numpy as np
 
@@ -24,6 +25,9 @@ MIN_CODES = 20
 """So many codes with one prefix, such as P001 to P020, identify something, whatever the column is
 called. Fewer are often kinds or zones."""
 
+MIN_ROWS_OF_KIND = 10
+"""Fewer than `MIN_CODES` words that typically fill so many rows are kinds, whatever their form."""
+
 MIN_UNIQUE_WORDS = 11
 """In a smaller table, each row can have a category of its own."""
 
@@ -31,18 +35,21 @@ MAX_HEADER_CHARS = 40
 """Only so much of a column's name is matched, which bounds the time of the patterns."""
 
 _QUALIFIERS = "first|last|full|given|family|middle|name|id|no|nr|num|number|code|key|s"
-_PEOPLE = (
-    "patient|person|participant|volunteer|(sur|nick|user|first|last|full|fore|vor|nach)name"
-    "|nom|prénom|nombre|apellido|cognome"
-)
+_NAMES = "(sur|nick|user|first|last|full|fore|vor|nach)name|nom|prénom|nombre|apellido|cognome"
+_PEOPLE = f"patient|person|participant|volunteer|{_NAMES}"
 _ROLES = (
-    "subject|user|customer|client|employee|student|member|account|household|owner|doctor"
-    "|physician|nurse|operator|driver|author|(e ?)?mail|(tele)?phone|mobile|address|street|ssn|mrn"
-    "|iban|passport|record"
+    "subject|user|customer|client|employee|student|member|owner|doctor|physician|nurse|operator"
+    "|driver|author|resident|occupant|manager"
 )
-_PERSON_HEADER_PATTERN = re.compile(rf"(({_QUALIFIERS}) )*(({_PEOPLE}|name) ?)({_QUALIFIERS}| )*")
+_RECORDS = (
+    "account|household|(e ?)?mail|(tele)?phone|mobile|address|street|ssn|mrn|iban|passport|record"
+)
+_NAME_HEADER_PATTERN = re.compile(rf"(({_QUALIFIERS}) )*({_NAMES}|name) ?({_QUALIFIERS}| )*")
+_PERSON_HEADER_PATTERN = re.compile(rf"(.* )?({_PEOPLE}|{_ROLES}) ?({_QUALIFIERS}|label| )*")
+"""Matches the names of columns whose last word, apart from qualifiers, is a person."""
+
 _ROLE_HEADER_PATTERN = re.compile(
-    rf"((({_QUALIFIERS}) )*({_PEOPLE}|{_ROLES}) ?)+({_QUALIFIERS}| )*"
+    rf"((({_QUALIFIERS}) )*({_PEOPLE}|{_ROLES}|{_RECORDS}) ?)+({_QUALIFIERS}| )*"
 )
 _NOTE_HEADER_PATTERN = re.compile(r"(.* )?(note|comment|remark)s?")
 _KIND_HEADER_PATTERN = re.compile(
@@ -50,12 +57,25 @@ _KIND_HEADER_PATTERN = re.compile(
     r"|error|event|diagnosis|disease|condition|weather|sky|outlook|summary|species|breed|variety"
     r"|product|item|model|brand|version|firmware|department|job|occupation|education|city|town"
     r"|country|county|region|district|zone|site|station|location|room|origin|destination|zip"
-    r"|postcode|device|sensor|node|machine|engine|unit|meter|pump)s?\b"
+    r"|postcode|device|sensor|node|machine|engine|unit|meter|pump|hour|day|week|month)s?"
+    rf"( ({_QUALIFIERS}|description))*$"
 )
-"""Matches the names of columns whose words are kinds, places or machines, whatever their form."""
+"""Matches the names of columns whose last word is a kind, a place, a machine or a time."""
 
 _EMAIL_PATTERN = re.compile(r"[^\s@]@[\w-]+\.[^\W\d]{2}")
-_ANSWERS = {"yes", "no", "true", "false", "male", "female", "other", "none", "unknown"}
+_ANSWERS = {
+    "yes",
+    "no",
+    "true",
+    "false",
+    "male",
+    "female",
+    "other",
+    "none",
+    "unknown",
+    "present",
+    "absent",
+}
 
 
 def count_words(words: Collection[str], indices: Array) -> Counter[str]:
@@ -64,7 +84,9 @@ def count_words(words: Collection[str], indices: Array) -> Counter[str]:
     return +Counter(dict(zip(words, counts.tolist(), strict=True)))
 
 
-def describe_identifying_words(column: str, counts: Mapping[str, int]) -> str:
+def describe_identifying_words(
+    column: str, counts: Mapping[str, int], is_target: bool = False
+) -> str:
     """Return what a column has, such as "e-mail addresses", if it identifies rows; otherwise "".
 
     The result never quotes a cell.
@@ -72,6 +94,7 @@ def describe_identifying_words(column: str, counts: Mapping[str, int]) -> str:
     Args:
         column: the name of the column.
         counts: the number of rows with each word.
+        is_target: whether the user has named the column as the target.
 
     >>> describe_identifying_words("PatientName", {"Ana": 20, "Ben": 12})
     'names or numbers of people'
@@ -83,14 +106,15 @@ def describe_identifying_words(column: str, counts: Mapping[str, int]) -> str:
     words = [word for word in counts if word.casefold() not in _ANSWERS]
     if any(map(_EMAIL_PATTERN.search, words)):
         return "e-mail addresses"
-    if _names_people(header, words):
+    are_kinds = 0 < len(counts) < MIN_CODES and median(counts.values()) >= MIN_ROWS_OF_KIND
+    if _names_people(header, words, are_kinds):
         return "names or numbers of people"
     if _are_notes(header, counts):
         return FREE_TEXT
     words = [word for word in words if parse_number(word) is None]
     if len(words) >= MIN_UNIQUE_WORDS and len(words) > 0.9 * sum(counts.values()):
         return UNIQUE_TEXTS
-    if _KIND_HEADER_PATTERN.search(header):
+    if is_target or are_kinds or _KIND_HEADER_PATTERN.search(header):
         return ""
     if len(words) >= MIN_NAMES and _holds_for_most(_is_full_name, words, 0.75):
         return "texts like names of people"
@@ -101,16 +125,29 @@ def describe_identifying_words(column: str, counts: Mapping[str, int]) -> str:
     return ""
 
 
-def _names_people(header: str, words: Collection[str]) -> bool:
+def _names_people(header: str, words: Collection[str], are_kinds: bool) -> bool:
     """Return whether a column is called like a person, and its words can be names or numbers."""
-    may_be_names = len(words) >= MIN_NAMES or _holds_for_most(_is_name, words)
-    if may_be_names and _PERSON_HEADER_PATTERN.fullmatch(header):
+    are_many = len(words) > 3
+    if header == "name":  # a few activities have names, too
+        are_many = len(words) >= MIN_NAMES and not are_kinds
+    may_be_names = are_many or _holds_for_most(_is_name, words)
+    if may_be_names and _NAME_HEADER_PATTERN.fullmatch(header):
         return True
+    ends_in_identifier = re.search(r"(name|id|no|nr|num|number)$", header)
+    if _PERSON_HEADER_PATTERN.fullmatch(header):
+        if ends_in_identifier or _holds_for_most(_is_full_name, words):
+            return bool(words)
+        # `customer` can have a few kinds, such as New and Returning, and `patient` two states.
+        names = [word for word in words if parse_number(word) is None]
+        if len(names) >= MIN_NAMES:
+            return True
+        are_no_states = are_many or (len(words) != 2 and _holds_for_most(_is_name, words))
+        if are_no_states and re.fullmatch(_PEOPLE, header):
+            return True
     if not _ROLE_HEADER_PATTERN.fullmatch(header):
         return False
-    if re.search(r"(name|id|no|nr|num|number)$", header):
+    if ends_in_identifier:
         return bool(words)
-    # `customer` can also have kinds, such as New and Returning.
     return _holds_for_most(
         lambda word: _is_full_name(word) or re.search(r"\D\d|\d\D|\d{4}", word), words
     )

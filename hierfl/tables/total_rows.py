@@ -25,6 +25,15 @@ ROUNDING_SHARE = 1e-3
 LABELLED_ROUNDING_SHARE = 1e-2
 EXACT_SHARE = 1e-6
 
+MEAN_DEVIATIONS = 0.05
+"""A row that is labelled as a mean may miss it by so many standard deviations of the column."""
+
+ORDINARY_LABEL_SHARE = 0.1
+"""A word like Total is a category if more than this share of the readings have it."""
+
+SEARCHED_ROWS = 256
+"""The search begins anew below each total, so it covers only so many rows at once."""
+
 _SUM_WORDS = ("total", "totals", "totale", "totaal", "sum", "summe", "suma", "somme", "gesamt")
 _MEAN_WORDS = ("mean", "average", "avg", "mittelwert", "durchschnitt", "moyenne", "promedio")
 _LABEL_STEMS = ("tota", "sum", "somme", "gesamt", *_MEAN_WORDS)
@@ -44,9 +53,10 @@ def is_total_label(cell: str) -> bool:
 
 
 class _ColumnSums(NamedTuple):
-    """Of the readings in each column: sum, number, number other than 0, largest magnitude."""
+    """Of each column's readings: sum, sum of squares, number, number other than 0, largest size."""
 
     sums: Array
+    squares: Array
     counts: Array
     terms: Array
     peaks: Array
@@ -57,6 +67,7 @@ class _ColumnSums(NamedTuple):
         values = np.where(is_known, rows, 0)
         return _ColumnSums(
             np.vstack([self.sums, values]).cumsum(0),
+            np.vstack([self.squares, values**2]).cumsum(0),
             np.vstack([self.counts, is_known]).cumsum(0),
             np.vstack([self.terms, values != 0]).cumsum(0),
             np.maximum.accumulate(np.vstack([self.peaks, abs(values)])),
@@ -68,6 +79,7 @@ class _ColumnSums(NamedTuple):
         values = np.where(is_known, rows, 0)
         return _ColumnSums(
             self.sums + values.sum(0),
+            self.squares + (values**2).sum(0),
             self.counts + is_known.sum(0),
             self.terms + np.count_nonzero(values, 0),
             np.maximum(self.peaks, abs(values).max(0, initial=0)),
@@ -85,12 +97,17 @@ class TotalRowFinder:
     """
 
     def __init__(self, width: int) -> None:
-        self._readings = _ColumnSums(*np.zeros((4, width)))
+        self._readings = _ColumnSums(*np.zeros((5, width)))
         self._sums_at_last_total = np.zeros(width)
         self._first_row: tuple[int, Array] | None = None
         self._peaks_below_first_row = np.zeros(width)
         self._last_row_doubt: tuple[int, int] | None = None
-        self._has_seen_mean_label = False
+        self._mean_label_count = 0
+        # Of the rows that are kept: those with a label like Total, and the others.
+        self._labelled_count = self._plain_count = 0
+        self._labelled_peaks = np.zeros(width)
+        self._labelled_peak_lines = np.zeros(width, np.int64)
+        self._plain_peaks = np.zeros(width)
 
     def find_totals(self, rows: Array, lines: Array, text: Sequence[str], first: int) -> Array:
         """Return which of the next rows are totals, bool [n].
@@ -107,29 +124,39 @@ class TotalRowFinder:
         labels = np.zeros(len(rows), "U4")
         if any(map("".join(text).lower().__contains__, _LABEL_STEMS)):
             labels[:] = [self._read_label(text[line - first]) for line in lines.tolist()]
+        self._mean_label_count += int((labels == "mean").sum())
+        if self._mean_label_count > 1:  # Average is also a grade
+            labels[labels == "mean"] = ""
         later_rows = rows
         if self._first_row is None:
             self._first_row = int(lines[0]), rows[0].copy()
             later_rows = rows[1:]
         peaks = np.fmax.reduce(abs(later_rows), initial=0)
         self._peaks_below_first_row = np.fmax(self._peaks_below_first_row, peaks)
-        self._last_row_doubt = None
         start = 0
         with np.errstate(all="ignore"):  # the reader refuses numbers that overflow
-            while (
-                found := self._find_next_total(rows[start:], lines[start:], labels[start:])
-            ) >= 0:
-                self._readings = self._readings.add(rows[start : start + found])
-                self._sums_at_last_total = self._readings.sums
-                is_total[start + found] = True
-                start += found + 1
-            self._readings = self._readings.add(rows[start:])
+            while start < len(rows):
+                self._last_row_doubt = None
+                part = slice(start, start + SEARCHED_ROWS)
+                found = self._find_next_total(rows[part], lines[part], labels[part])
+                if found >= 0:
+                    part = slice(start, start + found)
+                self._add_readings(rows[part], lines[part], labels[part] == "sum")
+                start = part.stop
+                if found >= 0:
+                    self._sums_at_last_total = self._readings.sums
+                    is_total[start] = True
+                    start += 1
         return is_total
 
     def find_doubtful_cell(self) -> tuple[int, int] | None:
-        """Return line and column of a number in the first or the last row that may be a total."""
+        """Return line and column of a number that may be a total, in a row that was kept."""
         if self._last_row_doubt is not None or self._first_row is None:
             return self._last_row_doubt
+        is_far = (self._labelled_peaks / 2 > self._plain_peaks) & (self._plain_peaks > 0)
+        is_category = _is_category(self._labelled_count, self._plain_count)
+        if is_far.any() and self._plain_count >= MIN_TERMS and not is_category:
+            return int(self._labelled_peak_lines[is_far.argmax()]), int(is_far.argmax())
         line, row = self._first_row
         with np.errstate(all="ignore"):
             is_sum = _are_close(row, self._readings.sums - row, EXACT_SHARE)
@@ -146,14 +173,30 @@ class TotalRowFinder:
             return ""
         if label["sum"]:
             return "sum"
-        # Average is also a grade, and some of its many rows are close to the means.
-        if self._has_seen_mean_label:
-            return ""
-        self._has_seen_mean_label = True
         return "mean"
+
+    def _add_readings(self, rows: Array, lines: Array, has_sum_label: Array) -> None:
+        """Take note of rows [n, f] that are kept."""
+        self._readings = self._readings.add(rows)
+        self._labelled_count += int(has_sum_label.sum())
+        self._plain_count += int((~has_sum_label).sum())
+        sizes = np.where(np.isfinite(rows), abs(rows), 0)
+        self._plain_peaks = np.maximum(self._plain_peaks, sizes[~has_sum_label].max(0, initial=0))
+        if has_sum_label.any():
+            sizes = sizes[has_sum_label]
+            is_higher = sizes.max(0) > self._labelled_peaks
+            self._labelled_peak_lines[is_higher] = lines[has_sum_label][sizes.argmax(0)][is_higher]
+            self._labelled_peaks = np.maximum(self._labelled_peaks, sizes.max(0))
 
     def _find_next_total(self, rows: Array, lines: Array, labels: Array) -> int:
         """Return the index of the first total among some rows, or -1; note a doubtful last row."""
+        has_sum_label = labels == "sum"
+        labelled_above = has_sum_label.cumsum() - has_sum_label
+        plain_above = np.arange(len(rows)) - labelled_above
+        is_category = _is_category(
+            self._labelled_count + labelled_above, self._plain_count + plain_above
+        )
+        labels = np.where(has_sum_label & is_category, "", labels)
         has_label = labels != ""
         if not (has_label.any() or (abs(rows) > 2 * self._readings.peaks).any()):
             return -1
@@ -174,15 +217,18 @@ class TotalRowFinder:
         def holds_for_most(is_match: Array) -> Array:
             return np.asarray(2 * is_match.sum(1) > np.isfinite(rows).sum(1))
 
-        is_mean = _are_close(rows, above.sums / above.counts, LABELLED_ROUNDING_SHARE)
+        means = above.sums / above.counts
+        deviations = np.sqrt((above.squares / above.counts - means**2).clip(0))
+        is_mean = abs(rows - means) <= MEAN_DEVIATIONS * deviations + EXACT_SHARE * abs(means)
         is_sum = match_sums(ROUNDING_SHARE)
         is_exact = match_sums(EXACT_SHARE) & is_far
+        is_rough_mean = _are_close(rows, means, LABELLED_ROUNDING_SHARE)
         is_rough_sum = match_sums(LABELLED_ROUNDING_SHARE) & (above.terms > 1)
         has_evidence = (is_sum & is_far).sum(1) > 1
         has_evidence |= (is_exact & (above.terms >= MIN_TERMS_OF_SINGLE_SUM)).any(1)
         # In a tiny table of counts, a high row has the sums of two columns now and then.
         has_evidence &= ((is_sum & is_far & (above.terms >= 2 * MIN_TERMS)) | is_exact).any(1)
-        is_total = has_evidence & holds_for_most(is_sum | is_mean)
+        is_total = has_evidence & holds_for_most(is_sum | is_mean | is_rough_mean)
         is_total |= (labels == "sum") & holds_for_most(is_rough_sum)
         is_total |= (labels == "sum") & (is_rough_sum & is_far).any(1)
         are_means = (is_mean & (above.counts > 2)).sum(1) == np.isfinite(rows).sum(1)
@@ -191,13 +237,14 @@ class TotalRowFinder:
             return int(chosen[is_total.argmax()])
         if is_last.any():
             is_doubtful = is_exact[-1] & (above.terms[-1] >= 2 * MIN_TERMS)
-            is_like_sum = (
-                abs(rows[-1]) > abs(above.sums[-1]) / 2
-            )  # rows were added or removed since
-            is_doubtful |= is_far[-1] & is_like_sum & (labels[-1] == "sum")
             if is_doubtful.any():
                 self._last_row_doubt = int(lines[-1]), int(is_doubtful.argmax())
         return -1
+
+
+def _is_category(labelled: Array | int, plain: Array | int) -> Array:
+    """Return whether a word like Total is a category, given the readings with and without it."""
+    return np.asarray((labelled > 1) & (labelled > ORDINARY_LABEL_SHARE * (labelled + plain)))
 
 
 def _are_close(values: Array, expected: Array, share: float) -> Array:

@@ -152,9 +152,9 @@ def _choose_column_encoder(name: str, parts: Sequence[Any], texts: bool) -> Cate
     return CategoryEncoder(normalize_class_name)
 
 
-def _check_anonymous(name: str, cells: Sequence[str]) -> None:
+def _check_anonymous(name: str, cells: Sequence[str], is_target: bool = False) -> None:
     """Raise a DataError if the words of a column identify people or rows."""
-    if content := describe_identifying_words(name, Counter(cells)):
+    if content := describe_identifying_words(name, Counter(cells), is_target):
         raise RefusedDataError(
             f"column {name!r} has {content}, which would be sent to all nodes",
             "Leave it out. If all nodes may know its words, convert it: astype('category').",
@@ -235,7 +235,7 @@ def _encode_class_names(data: Data) -> Data:
     name = getattr(targets[0], "name", None)
     if isinstance(name, str) and not any(map(_is_categorical_dtype, targets)):
         cells = [cell for part in targets for cell in _get_text_cells(_column_to_array(part))]
-        _check_anonymous(name, cells)
+        _check_anonymous(name, cells, is_target=True)
     numbers, labels = encode_class_labels([*map(_column_to_array, targets)])
     for index, class_numbers in zip(named_splits, numbers, strict=True):
         splits[index] = (splits[index][0], class_numbers, *splits[index][2:])

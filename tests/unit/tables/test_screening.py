@@ -21,6 +21,9 @@ from hierfl.learning.training.node_data import load_node_data
 from hierfl.scaffold.proposals.column_roles import classify_table_columns
 from hierfl.tables.columns import TableColumns
 from hierfl.tables.csv_file import CsvFile
+from hierfl.tables.fault_codes import find_doubtful_code
+from hierfl.tables.identifiers import describe_identifying_words
+from hierfl.tables.total_rows import TotalRowFinder
 from tests.support.suite.expected_warnings import NO_BETTER_THAN_BASELINE, allow_warnings
 
 ROWS = np.random.default_rng(0).integers(10, 30, (40, 3))
@@ -91,6 +94,48 @@ def test_a_doubtful_number_is_a_question(tmp_path, rows, place):
         read(tmp_path, rows)
     assert "data.dataset.csv.real_values" in caught.value.hint
     assert len(read(tmp_path, rows, real_values=[*"abc"])) == 41
+
+
+@pytest.mark.parametrize("place", [0, 30, 40])
+def test_a_stale_total_is_a_question_wherever_it_stands(tmp_path, place):
+    rows = [[*row, "ok"] for row in ROWS]
+    rows.insert(place, [*ROWS[:25].sum(0), "Total"])
+    with pytest.raises(DataError, match=f"line {place + 2}, column a"):
+        read(tmp_path, rows, "a,b,c,kind", features=[*"abc"])
+
+
+def find_totals(rows, text: list[str]) -> list[int]:
+    finder = TotalRowFinder(rows.shape[1])
+    is_total = finder.find_totals(rows, np.arange(len(rows)), text, 0)
+    assert finder.find_doubtful_cell() is None
+    return np.flatnonzero(is_total).tolist()
+
+
+def test_a_label_that_is_an_ordinary_value_drops_no_row():
+    for seed in range(20):
+        random = np.random.default_rng(seed)
+        assert not find_totals(random.poisson(3, (300, 1)).astype(float), ["total"] * 300)
+        steady = random.normal([21, 1013], [0.2, 3], (300, 2))
+        assert not find_totals(steady, ["Good"] * 100 + ["Average"] * 200)
+        steady[-1] = 21.1, 1015
+        assert not find_totals(steady, [""] * 299 + ["Average"])
+        steady[-1] = steady[:-1].mean(0).round(2)
+        assert find_totals(steady, [""] * 299 + ["Average"]) == [299]
+
+
+def test_subtotals_are_found_throughout_a_long_block():
+    groups = np.random.default_rng(0).uniform(1, 9, (100, 6, 3))
+    rows = np.concatenate([groups, groups.sum(1, keepdims=True)], 1).reshape(-1, 3)
+    assert find_totals(rows, ([""] * 6 + ["Total"]) * 100) == [*range(6, 700, 7)]
+
+
+@pytest.mark.parametrize(
+    ("code", "low", "high"),
+    [(-127, -10, 60), (-99, 0, 100), (999, 0, 360), (9999, 400, 5000), (-999, -300, 300)],
+)
+def test_a_repeated_code_outside_the_readings_is_doubtful(code, low, high):
+    assert find_doubtful_code(np.append(np.linspace(low, high, 500), [code] * 25)) == code
+    assert find_doubtful_code(np.append(np.linspace(0, 0.9 * code, 500), [code] * 25)) is None
 
 
 def test_a_negative_code_is_a_missing_value(tmp_path):
@@ -171,12 +216,19 @@ def write_words(folder: Path, column: str, words: list[str]) -> pd.DataFrame:
 )
 def test_identifying_words_are_neither_categories_nor_classes(tmp_path, column, words):
     table = write_words(tmp_path, column, words)
+    has_only_the_form = column in ("who", "ref", "code")
     for keys in ({}, {"features": [column]}, {"target": column}):
+        if has_only_the_form and "target" in keys:
+            assert {*read_csv(Csv(**keys), tmp_path, "classes").labels} == {*words}
+            continue
         with pytest.raises(DataError, match="would be sent to all nodes") as caught:
             read_csv(Csv(**keys), tmp_path, "classes")
         assert words[-1] not in caught.value.message.removeprefix(str(tmp_path))
         read_csv(Csv(**keys, categories=[column]), tmp_path, "classes")
     for split in (table, (table[["pulse"]], table[column])):
+        if has_only_the_form and split is not table:
+            assert {*convert_dataframes(hierfl.Data(split)).labels} == {*words}
+            continue
         with pytest.raises(DataError, match="would be sent to all nodes"):
             convert_dataframes(hierfl.Data(split))
     roles = classify_table_columns(tmp_path, [CsvFile(tmp_path / "rows.csv", Csv())])
@@ -203,3 +255,33 @@ def test_ordinary_words_are_categories_and_classes(tmp_path, column, words):
     assert {*read_csv(Csv(target=column), tmp_path, "classes").labels} == {*words}
     roles = classify_table_columns(tmp_path, [CsvFile(tmp_path / "rows.csv", Csv())])
     assert column in roles.features
+
+
+FULL_NAMES = [f"{name} Lindqvist" for name in FIRST_NAMES]
+FAILURES = ["No Failure", "Power Failure", "Tool Wear", "Inner Race", "Outer Race"]
+
+
+@pytest.mark.parametrize(
+    ("columns", "words", "identify"),
+    [
+        ("failure exercise Attack y patient_status", FAILURES, False),
+        ("person", ["Present", "Absent"], False),
+        ("person", ["Present"], False),
+        ("patient patient_label", ["Healthy", "Sick"], False),
+        ("name", ["walk", "run", "sit", "stand", "lie"], False),
+        ("shift", ["06:00-14:00", "14:00-22:00", "22:00-06:00"], False),
+        ("resolution", ["640x480", "1280x720", "1920x1080"], False),
+        ("bearing", ["6205-2RS", "6206-2RS", "6305-2RS"], False),
+        ("hour", [f"h{hour:02}" for hour in range(24)], False),
+        ("week", [f"W{week:02}" for week in range(1, 53)], False),
+        ("occupants n_persons", [*"012345"], False),
+        ("machine_operator device_owner room_occupant unit_nurse", FULL_NAMES, True),
+        ("site_manager patient_label resident_name", FULL_NAMES[:4], True),
+        ("resident_name nurse subject user name", FIRST_NAMES, True),
+        ("patient first_name", ["ana", "ben", "chen", "dana"], True),
+        ("patient", ["Ana"], True),
+    ],
+)
+def test_the_last_word_of_a_header_decides_about_frequent_words(columns, words, identify):
+    for column in columns.split():
+        assert bool(describe_identifying_words(column, dict.fromkeys(words, 50))) == identify

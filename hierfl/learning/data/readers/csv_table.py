@@ -388,10 +388,12 @@ def _check_anonymous(
 ) -> None:
     """Raise a DataError if the words in the column at `place` identify people or rows."""
     counts = count_words(words, np.concatenate([rows[:, place] for rows in tables]))
-    if not settings.is_screened or not (content := describe_identifying_words(name, counts)):
+    is_target = ColumnIndex(settings.target or ()).place(name) != ABSENT_COLUMN
+    content = describe_identifying_words(name, counts, is_target)
+    if not (settings.is_screened and content):
         return
     remedy = f"Select the other columns with {CSV_KEY}.features."
-    if ColumnIndex(settings.target or ()).place(name) != ABSENT_COLUMN:
+    if is_target:
         remedy = "Choose another target."
     raise RefusedDataError(
         f"{source}: column {name} has {content}, which would be sent to all nodes",
