@@ -81,11 +81,12 @@ def find_axis_columns(names: Sequence[str]) -> list[str]:
 
 
 def classify_table_columns(
-    root: Path, tables: Sequence[CsvFile], min_share: float = 0.5
+    root: Path, tables: Sequence[CsvFile], min_share: float = 0.5, target: str | None = None
 ) -> ColumnRoles:
     """Return the possible role of each column in open tables, whose files are below `root`.
 
-    A feature needs numbers in `min_share` of its cells, or words in half of them.
+    A feature needs numbers in `min_share` of its cells, or words in half of them. `target` is the
+    column that the user has named, if any.
     """
     tables = [table for table in tables if table.sample_cells[0]] or tables
     names, similar_tables = _collect_column_names(tables)
@@ -102,6 +103,7 @@ def classify_table_columns(
             is_text,
             words_by_column.get(name, ()),
             0.5 if is_text else min_share,
+            is_target=target is not None and find_column_positions([target], [name]) == [0],
         )
         if name in dates and not reason:
             found = ()
@@ -237,6 +239,7 @@ def _inspect_column(
     is_text: bool | None,
     categories_by_table: Sequence[WordsAndRows],
     min_share: float,
+    is_target: bool,
 ) -> tuple[Sequence[str], str]:
     """Return a column's class names, if any, and why it cannot be a feature ("" if it can).
 
@@ -246,6 +249,7 @@ def _inspect_column(
         is_text: the result of `_is_text` for the column.
         categories_by_table: the result of `_read_words` for the column.
         min_share: the share of its cells in which a feature has values.
+        is_target: whether the user has named the column as the target.
     """
     if is_text is None:
         return (), "it is empty"
@@ -260,7 +264,7 @@ def _inspect_column(
             if _are_numbers_with_semicolon(filled):
                 return (), "its numbers end in a semicolon; remove that from the files to use it"
             return (), _FREE_TEXT_REASON
-        if is_text and (content := _describe_identifiers(name, categories_by_table)):
+        if is_text and (content := _describe_identifiers(name, categories_by_table, is_target)):
             if content in (FREE_TEXT, UNIQUE_TEXTS):
                 return (), _FREE_TEXT_REASON
             return (), f"{IDENTIFYING_PREFIX}{content}"
@@ -275,13 +279,16 @@ def _inspect_column(
     return classes, ROW_NUMBER_REASON if _is_row_number(name, tables) else ""
 
 
-def _describe_identifiers(name: str, categories_by_table: Sequence[WordsAndRows]) -> str:
+def _describe_identifiers(
+    name: str, categories_by_table: Sequence[WordsAndRows], is_target: bool
+) -> str:
     """Return `describe_identifying_words` of all files together, or else of the longest file."""
     all_counts = Counter[str]()
     for counts, _ in categories_by_table:
         all_counts.update(counts)
     longest, _ = max(categories_by_table, key=lambda found: found[1])
-    return describe_identifying_words(name, all_counts) or describe_identifying_words(name, longest)
+    content = describe_identifying_words(name, all_counts, is_target)
+    return content or describe_identifying_words(name, longest, is_target)
 
 
 def _merge_class_names(categories_by_table: Sequence[WordsAndRows]) -> Sequence[str]:

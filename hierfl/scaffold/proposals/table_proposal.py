@@ -144,7 +144,7 @@ def propose_table_settings(found: FoundFiles) -> ReaderProposal:
     train_files = [path for path in found.files if path not in test_files]
     settings, notes = _propose_file_settings(found, train_files)
     tables = _open_training_tables(found, train_files, settings, notes)
-    columns = classify_table_columns(found.root, tables)
+    columns = classify_table_columns(found.root, tables, target=found.target)
     if "long" not in settings:
         columns = exclude_row_identifiers(columns, tables, found.target)
     num_texts = 0

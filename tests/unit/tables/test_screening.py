@@ -233,6 +233,8 @@ def test_identifying_words_are_neither_categories_nor_classes(tmp_path, column, 
             convert_dataframes(hierfl.Data(split))
     roles = classify_table_columns(tmp_path, [CsvFile(tmp_path / "rows.csv", Csv())])
     assert roles.features == ["pulse"] and not roles.classes
+    roles = classify_table_columns(tmp_path, [CsvFile(tmp_path / "rows.csv", Csv())], target=column)
+    assert (column in roles.classes) == has_only_the_form
 
 
 @pytest.mark.parametrize(
