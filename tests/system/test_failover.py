@@ -34,7 +34,7 @@ def test_secure_sums_go_on_when_an_edge_or_its_third_device_is_killed(site, vict
         "edges: [{name: east, devices: 3}, {name: west, devices: 3}]\nfailover: {after: 1}\n"
         "hosts: {rest: [east-1, east-2, west-0, west-1, west-2]}\nprivacy: {kind: secure-sum}\n"
         "evaluate: {at: devices, keep_best: true}\nsecurity: {certs: certs}\n"
-        "algorithm: {name: ef-lion, rounds: 20}\ntask: paced:Paced\n"
+        "algorithm: {name: ef-lion, rounds: 20}\ntask: paced:Paced\nrestart: never\n"
     )
     (site.folder / "paced.py").write_text(PACED_TASK)
     (site.folder / "slow").touch()
