@@ -557,7 +557,7 @@ def _drop_copied_test_samples(node_data: dict[str, NodeData]) -> dict[str, NodeD
     """Return the nodes' data, without the cloud's test samples if a device trains on them."""
     cloud = node_data[CLOUD]
     digests = [data.digest for name, data in node_data.items() if name != CLOUD]
-    if cloud.digest not in digests:
+    if not cloud.digest or cloud.digest not in digests:
         return node_data
     return node_data | {CLOUD: cloud.keep_separate_test_set()}
 

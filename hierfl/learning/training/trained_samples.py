@@ -32,7 +32,9 @@ from hierfl.learning.training.node_data import NodeData
 from hierfl.learning.training.validation_split import has_builtin_samples
 from hierfl.process.replace_file import replace_file
 from hierfl.raw_config import get_dotted_value
+from hierfl.runs.metric_keys import get_line_metrics
 from hierfl.runs.repeated import list_runs
+from hierfl.runs.results import read_metrics
 from hierfl.runs.stored_model import HELD_OUT_SHARE_KEY, StoredModel, read_stored_model
 
 log = logging.getLogger(__name__)
@@ -219,9 +221,19 @@ def drop_learnt_cloud_samples(config: Config, weights: Path, data: NodeData) -> 
         data.sides.is_learnt[:] = _find_learnt_held_out(data, trained)
         return data.drop_learnt_samples()
     is_single_set = config.data.is_own and data.data.test is None
-    if is_single_set and find_learnt_samples(config, weights, data.data, data.test).any():
+    # The records know only inputs, which a test set may share with the training data. The run has
+    # compared whole data sets, and has evaluated on the cloud's only if no device has the same.
+    if not is_single_set or _has_cloud_evaluated(weights.parent):
+        return data
+    if find_learnt_samples(config, weights, data.data, data.test).any():
         return replace(data, test=None)  # these are a device's data
     return data
+
+
+def _has_cloud_evaluated(run: Path) -> bool:
+    """Return whether a round of the run in a folder has metrics that are not its devices'."""
+    lines, _ = read_metrics(run / RunFiles.METRICS)
+    return any(get_line_metrics(line) and "evaluated_on" not in line for line in lines)
 
 
 def _merge_records(files: Iterable[Path]) -> Hashes:
