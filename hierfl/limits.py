@@ -100,7 +100,3 @@ def report_memory_error(source: object) -> Iterator[None]:
         raise DataError(
             f"{source}: there is not enough memory to read it; use less data or more memory"
         ) from None
-
-
-MAX_NODE_RESTARTS = 4
-"""How often a run restarts one node by default; nobody may be watching an endless loop."""

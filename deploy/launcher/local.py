@@ -24,9 +24,8 @@ from hierfl.deploy.launcher.job import (
     place_on_job_machines,
     write_job_marker,
 )
-from hierfl.deploy.launcher.supervisor import NodePlacement, ProcessSupervisor
+from hierfl.deploy.launcher.supervisor import MAX_NODE_RESTARTS, NodePlacement, ProcessSupervisor
 from hierfl.file_names import RunFiles
-from hierfl.limits import MAX_NODE_RESTARTS
 from hierfl.membership.policy import can_fail_over, can_run_without
 from hierfl.process import slurm
 from hierfl.process.core_shares import build_share_environment

@@ -33,6 +33,9 @@ User code may still be writing files at the end of its program.
 ORPHAN_GRACE_S = 10.0
 """Seconds that nodes get to exit at the end of a run that has gone on without an edge."""
 
+MAX_NODE_RESTARTS = 4
+"""How often a run restarts one node by default; nobody may be watching an endless loop."""
+
 RESTART_BACKOFF_RANGE_S = (0.2, 10.0)
 """Seconds before a node is restarted: the first and the longest delay of the back-off."""
 

@@ -205,7 +205,7 @@ def _describe_keys(summary: Mapping[str, Any]) -> Iterator[str]:
         names = join_names([*map(str, unchanged)])
         yield f"these parameters have not changed, as if they had no gradient: {names}"
     if worse := own.get("worse_than_former"):
-        with suppress(KeyError, TypeError, ValueError):  # a damaged entry
+        with suppress(AttributeError, KeyError, TypeError, ValueError):  # a damaged entry
             yield describe_worse_model(worse)
 
 

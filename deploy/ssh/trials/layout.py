@@ -14,12 +14,12 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import split_address
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.hosts import list_process_nodes
+from hierfl.deploy.launcher.supervisor import MAX_NODE_RESTARTS
 from hierfl.deploy.ssh.desired_state import DesiredHostState, HostFileEntry
 from hierfl.deploy.ssh.inventory import HostInventory, HostPaths, InventoryHost
 from hierfl.deploy.ssh.units import SystemdUnit, format_folder_settings, format_sandbox_settings
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
-from hierfl.limits import MAX_NODE_RESTARTS
 from hierfl.process.program import LEDGER_FOLDER_VARIABLE, RUN_SECRET_VARIABLE
 from hierfl.tls.authority import CA_VALIDITY_DAYS, make_certificates
 from hierfl.units import join_names
