@@ -32,7 +32,6 @@ from hierfl.learning.training.node_data import NodeData
 from hierfl.learning.training.validation_split import has_builtin_samples
 from hierfl.process.replace_file import replace_file
 from hierfl.raw_config import get_dotted_value
-from hierfl.runs.metric_keys import get_line_metrics
 from hierfl.runs.repeated import list_runs
 from hierfl.runs.results import read_metrics
 from hierfl.runs.stored_model import HELD_OUT_SHARE_KEY, StoredModel, read_stored_model
@@ -231,9 +230,9 @@ def drop_learnt_cloud_samples(config: Config, weights: Path, data: NodeData) -> 
 
 
 def _has_cloud_evaluated(run: Path) -> bool:
-    """Return whether a round of the run in a folder has metrics that are not its devices'."""
+    """Return whether a round of the run in a folder has been evaluated by the cloud."""
     lines, _ = read_metrics(run / RunFiles.METRICS)
-    return any(get_line_metrics(line) and "evaluated_on" not in line for line in lines)
+    return any(get_dotted_value(line, "evaluated_on.devices") == 0 for line in lines)
 
 
 def _merge_records(files: Iterable[Path]) -> Hashes:
