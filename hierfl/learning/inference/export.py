@@ -178,7 +178,7 @@ def _export_folder(
     for path, file in files.items():
         (destination / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(file, destination / path)
-    check_exported_folder(destination, config, run.folder)
+    check_exported_folder(destination, config, run)
     if not run.facts.columns or run.facts.encoding or lacks_scaling:
         return
     if missing := [package for package in ONNX_EXPORT_PACKAGES if find_spec(package) is None]:

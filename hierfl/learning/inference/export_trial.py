@@ -1,4 +1,4 @@
-"""Checks that an exported model does without the files that Git ignores, by loading it."""
+"""Checks that an exported model does without the files that stay behind, by trying it."""
 
 from __future__ import annotations
 
@@ -6,40 +6,56 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
+
+import torch
 
 from hierfl.config import Config
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
+from hierfl.learning.inference.predictor import TorchPredictor
+from hierfl.learning.inference.saved_model import SavedModel
+from hierfl.learning.runtime.seeding import seeded_rng
+from hierfl.learning.training.tasks import add_placeholder_targets
 from hierfl.shipping.code_bundle import LISTING_ADVICE, is_code
 from hierfl.shipping.project_files import list_project_files
 from hierfl.units import join_names
 
-_LOADING_PROGRAM = """
+EXAMPLE_COUNT = 8
+
+TOLERANCE = 1e-4
+"""Two processes may round differently, by this share of an output's largest value."""
+
+_TRIAL_PROGRAM = """
 import sys
+import torch
+from hierfl.learning.inference.export_trial import compute_example_outputs
 from hierfl.learning.inference.saved_model import load_model
 try:
-    load_model(sys.argv[1]).model()
+    torch.save(compute_example_outputs(load_model(sys.argv[1])), sys.argv[2])
 except Exception as error:
     sys.exit(str(error))
 """
 
 
-def check_exported_folder(exported: Path, config: Config, source: Path) -> None:
-    """Take a new export back, and raise ConfigError, if it fails for lack of an ignored file.
+def check_exported_folder(exported: Path, config: Config, run: SavedModel) -> None:
+    """Take a new export back, and raise ConfigError, if it needs a file that stays behind.
 
     Args:
         exported: the model folder that was just written.
         config: the configuration with which it was written.
-        source: the run folder or the model folder from which it was made.
+        run: the model from which it was made.
     """
-    ignored = list_project_files(config).ignored_paths
-    if not ignored:
+    code = list_project_files(config)
+    if not code.left_out:
         return
     # This process has imported the project's modules, and the current folder may have them.
     with tempfile.TemporaryDirectory(prefix="hierfl-") as elsewhere:
+        outputs_file = Path(elsewhere, "outputs.pt")
         trial = subprocess.run(
-            [sys.executable, "-B", "-c", _LOADING_PROGRAM, exported.resolve()],
+            [sys.executable, "-B", "-c", _TRIAL_PROGRAM, exported.resolve(), outputs_file],
             cwd=elsewhere,
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -47,17 +63,78 @@ def check_exported_folder(exported: Path, config: Config, source: Path) -> None:
             errors="replace",
             check=False,
         )
-    missed = [path for path in ignored if _is_named_in(trial.stderr, Path(path))]
-    if trial.returncode == 0 or not missed:
-        return
+        if trial.returncode != 0:
+            missed = [path for path in code.ignored_paths if _is_named_in(trial.stderr, Path(path))]
+            if not missed:
+                return
+            problem = f"the model needs {join_names(missed)}, which Git ignores"
+        elif _has_other_outputs(run, torch.load(outputs_file, weights_only=True)):
+            problem = (
+                "the model gives other answers without the files that Git ignores or "
+                f"include_files lacks ({join_names(code.left_out)})"
+            )
+        else:
+            return
     shutil.rmtree(exported)
-    file = source / RunFiles.CONFIG
+    file = run.folder / RunFiles.CONFIG
     if not file.is_file():
-        file = source / RunFiles.DESCRIPTION
+        file = run.folder / RunFiles.DESCRIPTION
     raise ConfigError(
         "include_files",
-        f"the model needs {join_names(missed)}, which Git ignores, so nothing was exported",
-        f"If others may have it, add it to include_files in {file}.\n{LISTING_ADVICE}",
+        f"{problem}, so nothing was exported",
+        f"If others may have the file, add it to include_files in {file}, and export again; "
+        f"the topology counts only for new runs.\n{LISTING_ADVICE}",
+    )
+
+
+def compute_example_outputs(run: SavedModel) -> list[torch.Tensor]:
+    """Return what a model, its task and its transforms make of inputs that are always the same."""
+    module = run.model()
+    facts = run.facts
+    if (shape := run.task.form(facts).shape) is None:
+        return []
+    inputs = torch.randn(EXAMPLE_COUNT, *shape, generator=torch.Generator().manual_seed(0))
+    if facts.input_kind == "tokens":
+        inputs = (inputs > 0).long()
+    outputs: list[Any] = []
+    with torch.no_grad(), seeded_rng(0, user_code=True):
+        # The user's code may refuse made-up inputs, and a task need not have scores.
+        with suppress(Exception):
+            outputs.append(module(inputs.clone()))
+        with suppress(Exception):
+            outputs.append(run.task.scores(module, add_placeholder_targets(inputs.clone(), facts)))
+        if run.config.data.transforms and facts.encoding is None:
+            with suppress(Exception):
+                predictor = TorchPredictor(module, run.task, run.config, facts)
+                scores = predictor.score_array(inputs.abs().numpy()).values()
+                outputs += [torch.tensor(values) for values in scores if values.dtype.kind == "f"]
+    return _list_tensors(outputs)
+
+
+def _list_tensors(output: Any) -> list[torch.Tensor]:
+    """Return the tensors in nested lists, tuples and dicts, as float64 without NaN."""
+    if isinstance(output, torch.Tensor):
+        return [output.cpu().double().nan_to_num(0, 0, 0)]
+    if isinstance(output, dict):
+        output = [*output.values()]
+    if isinstance(output, list | tuple):
+        return [tensor for part in output for tensor in _list_tensors(part)]
+    return []
+
+
+def _has_other_outputs(run: SavedModel, outputs: list[torch.Tensor]) -> bool:
+    """Return whether a model has other example outputs, unless its own differ from call to call."""
+    own = compute_example_outputs(run)
+    return not _are_alike(own, outputs) and _are_alike(own, compute_example_outputs(run))
+
+
+def _are_alike(first: list[torch.Tensor], second: list[torch.Tensor]) -> bool:
+    if [tensor.shape for tensor in first] != [tensor.shape for tensor in second]:
+        return False
+    return all(
+        (one - other).abs().max() <= TOLERANCE * one.abs().max()
+        for one, other in zip(first, second, strict=True)
+        if one.numel()
     )
 
 

@@ -220,8 +220,9 @@ from pathlib import Path
 from torch import nn
 
 def build():
+    slope = 0.1
     {}
-    return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+    return nn.Sequential(nn.Flatten(), nn.LeakyReLU(slope), nn.Linear(64, 10))
 """
 
 
@@ -231,6 +232,7 @@ def build():
     [
         ("words.txt", "Path(__file__).with_name('words.txt').read_text()"),
         ("_version.py", "from . import _version"),
+        ("gain.json", "slope += Path(__file__).with_name('gain.json').exists()"),
     ],
 )
 def test_an_export_that_needs_an_ignored_file_is_refused(hierfl, name, line) -> None:
@@ -242,7 +244,11 @@ def test_an_export_that_needs_an_ignored_file_is_refused(hierfl, name, line) -> 
     short = ["--set", "algorithm.rounds=1", "--set", "algorithm.edge_steps=2"]
     assert hierfl("run", "tree.yaml", *short, "--out", "run").code == 0
     refused = hierfl("export", "run", "--out", "shared")
-    assert refused.code == 2 and f"needs {package}/{name}," in refused.err
+    problem = f"needs {package}/{name},"
+    if name == "gain.json":
+        problem = "gives other answers"
+    assert refused.code == 2 and problem in refused.err and f"{package}/{name}" in refused.err
+    assert "run/config.yaml" in refused.err
     assert not Path("shared").exists()
 
     stored = Path("run/config.yaml")
