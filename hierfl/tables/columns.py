@@ -152,12 +152,19 @@ class TableColumns:
             if name not in real and place not in self.encoders
         ]
 
-    def blank_missing_codes(self, rows: Array) -> None:
-        """Replace the codes in rows [n, f] by NaN that are far below the `lowest_readings`."""
+    def blank_missing_codes(self, rows: Array) -> Array:
+        """Replace the codes in rows [n, f] by NaN that are far below the `lowest_readings`.
+
+        Returns:
+            The codes that were replaced, and elsewhere 0, [n, f].
+        """
+        codes = np.zeros_like(rows)
         for place in np.flatnonzero((rows <= max(MISSING_CODES)).any(0)).tolist():
             if place in self.lowest_readings:
                 is_code = find_missing_codes(rows[:, place], self.lowest_readings[place])
+                codes[is_code, place] = rows[is_code, place]
                 rows[is_code, place] = np.nan
+        return codes
 
     def convert_rows(self, rows: Array, source: TableColumns) -> Array:
         """Convert rows [n, f] from the columns and category indices of `source` to this table's."""

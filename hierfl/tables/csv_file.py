@@ -422,6 +422,7 @@ class CsvFile:
         text_columns.discard(ABSENT_COLUMN)
         numeric_columns = {*positions} - text_columns - {ABSENT_COLUMN}
         line_numbers: Sequence[int] = range(first, first + len(lines))
+        records: list[CsvRecord] = []
         if (cells := self._parse_with_numpy(lines, numeric_columns, text_columns)) is None:
             records = self._parse_rows(lines, first, numeric_columns, max(positions) + 1)
             records = self._drop_labelled_totals(records, numeric_columns)
@@ -430,20 +431,33 @@ class CsvFile:
             cells = self._transpose_records(records)
         self._next_row_line = line_numbers[-1] + 1 if line_numbers else self._next_row_line
         rows = np.empty((len(line_numbers), len(positions)), order="F")  # used column by column
+        codes = np.zeros_like(rows)
         for place, column in enumerate(positions):
             if column == ABSENT_COLUMN:
                 rows[:, place] = np.nan
             elif (words := columns.encoders.get(place)) is None:
                 rows[:, place] = self._parse_numeric_column(cells[column], column, line_numbers)
-                for missing_number in self._missing_numbers:
-                    rows[rows[:, place] == missing_number, place] = np.nan
+                if self._missing_numbers:
+                    codes[:, place] = self._find_listed_codes(rows[:, place], records, column)
+                    rows[np.isin(rows[:, place], self._missing_numbers), place] = np.nan
             else:
                 self._check_text(cells[column], line_numbers)
                 rows[:, place] = np.fromiter(map(words.__getitem__, cells[column]), np.float64)
         group_texts = [join_text_columns([cells[i] for i in group], len(rows)) for group in texts]
-        columns.blank_missing_codes(rows)
+        codes += columns.blank_missing_codes(rows)
         block = CsvRowBlock(self.path, line_numbers, rows, group_texts)
-        return self._drop_totals(block, columns, lines, first)
+        return self._drop_totals(block, codes, columns, lines, first)
+
+    def _find_listed_codes(self, values: Array, records: Sequence[CsvRecord], column: int) -> Array:
+        """Return the numbers of `missing_values` in a column's values [n], and elsewhere 0.
+
+        The careful parser has blanked them already, so they are taken from its `records`.
+        """
+        numbers = values.copy()
+        for row, record in enumerate(records):
+            if column < len(record.cells) and record.cells[column] in self._missing_texts:
+                numbers[row] = parse_number(record.cells[column]) or 0
+        return np.where(np.isin(numbers, self._missing_numbers), numbers, 0)
 
     def _drop_labelled_totals(self, records: list[CsvRecord], numbers: Set[int]) -> list[CsvRecord]:
         """Return the records without those that have a word like Total for their first number."""
@@ -456,15 +470,22 @@ class CsvFile:
         return [record for record in records if record.line not in totals]
 
     def _drop_totals(
-        self, block: CsvRowBlock, columns: TableColumns, lines: Sequence[str], first: int
+        self,
+        block: CsvRowBlock,
+        codes: Array,
+        columns: TableColumns,
+        lines: Sequence[str],
+        first: int,
     ) -> CsvRowBlock:
-        """Return a block without its totals; `lines` begin at line number `first`."""
+        """Return a block without its totals; see `TotalRowFinder.find_totals`."""
         if self._settings.long is not None:
             return block
         places = columns.list_screened_positions(self._settings)
         self._total_finder = self._total_finder or TotalRowFinder(len(places))
         numbers = np.array(block.lines, np.int64)
-        is_total = self._total_finder.find_totals(block.rows[:, places], numbers, lines, first)
+        is_total = self._total_finder.find_totals(
+            block.rows[:, places], numbers, lines, first, codes[:, places]
+        )
         if not is_total.any():
             return block
         self._report_totals(numbers[is_total][0])

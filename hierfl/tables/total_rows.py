@@ -25,6 +25,9 @@ ROUNDING_SHARE = 1e-3
 LABELLED_ROUNDING_SHARE = 1e-2
 EXACT_SHARE = 1e-6
 
+STALE_SHARE = 0.1
+"""A total that is out of date misses the sum by this share, or by one reading."""
+
 MEAN_DEVIATIONS = 0.05
 """A row that is labelled as a mean may miss it by so many standard deviations of the column."""
 
@@ -99,6 +102,8 @@ class TotalRowFinder:
     def __init__(self, width: int) -> None:
         self._readings = _ColumnSums(*np.zeros((5, width)))
         self._sums_at_last_total = np.zeros(width)
+        self._code_sums = np.zeros(width)
+        self._code_sums_at_last_total = np.zeros(width)
         self._first_row: tuple[int, Array] | None = None
         self._peaks_below_first_row = np.zeros(width)
         self._last_row_doubt: tuple[int, int] | None = None
@@ -109,7 +114,9 @@ class TotalRowFinder:
         self._labelled_peak_lines = np.zeros(width, np.int64)
         self._plain_peaks = np.zeros(width)
 
-    def find_totals(self, rows: Array, lines: Array, text: Sequence[str], first: int) -> Array:
+    def find_totals(
+        self, rows: Array, lines: Array, text: Sequence[str], first: int, codes: Array | float = 0
+    ) -> Array:
         """Return which of the next rows are totals, bool [n].
 
         Args:
@@ -117,6 +124,7 @@ class TotalRowFinder:
             lines: the line number of each row, [n].
             text: consecutive lines of the file, which include these rows.
             first: the number of the first line of `text`.
+            codes: the numbers, such as -999, that the missing cells had, and elsewhere 0, [n, f].
         """
         is_total = np.zeros(len(rows), bool)
         if not rows.size:
@@ -133,18 +141,23 @@ class TotalRowFinder:
             later_rows = rows[1:]
         peaks = np.fmax.reduce(abs(later_rows), initial=0)
         self._peaks_below_first_row = np.fmax(self._peaks_below_first_row, peaks)
+        code_sums = self._code_sums + np.broadcast_to(codes, rows.shape).cumsum(0)
+        self._code_sums = code_sums[-1]
         start = 0
         with np.errstate(all="ignore"):  # the reader refuses numbers that overflow
             while start < len(rows):
                 self._last_row_doubt = None
                 part = slice(start, start + SEARCHED_ROWS)
-                found = self._find_next_total(rows[part], lines[part], labels[part])
+                found = self._find_next_total(
+                    rows[part], lines[part], labels[part], code_sums[part]
+                )
                 if found >= 0:
                     part = slice(start, start + found)
                 self._add_readings(rows[part], lines[part], labels[part] == "sum")
                 start = part.stop
                 if found >= 0:
                     self._sums_at_last_total = self._readings.sums
+                    self._code_sums_at_last_total = code_sums[start]
                     is_total[start] = True
                     start += 1
         return is_total
@@ -160,6 +173,7 @@ class TotalRowFinder:
         line, row = self._first_row
         with np.errstate(all="ignore"):
             is_sum = _are_close(row, self._readings.sums - row, EXACT_SHARE)
+            is_sum |= _are_close(row, self._readings.sums - row + self._code_sums, EXACT_SHARE)
             is_sum &= abs(row) > 2 * self._peaks_below_first_row
         is_sum &= self._readings.terms > 2 * MIN_TERMS
         if 2 * is_sum.sum() > np.isfinite(row).sum():
@@ -188,7 +202,7 @@ class TotalRowFinder:
             self._labelled_peak_lines[is_higher] = lines[has_sum_label][sizes.argmax(0)][is_higher]
             self._labelled_peaks = np.maximum(self._labelled_peaks, sizes.max(0))
 
-    def _find_next_total(self, rows: Array, lines: Array, labels: Array) -> int:
+    def _find_next_total(self, rows: Array, lines: Array, labels: Array, code_sums: Array) -> int:
         """Return the index of the first total among some rows, or -1; note a doubtful last row."""
         has_sum_label = labels == "sum"
         labelled_above = has_sum_label.cumsum() - has_sum_label
@@ -210,9 +224,15 @@ class TotalRowFinder:
         is_far = is_far[chosen]
         above = _ColumnSums(*(values[chosen] for values in above))
 
-        def match_sums(share: float) -> Array:
-            subtotals = above.sums - self._sums_at_last_total
-            return _are_close(rows, above.sums, share) | _are_close(rows, subtotals, share)
+        # A spreadsheet adds up codes such as -999 like any other number.
+        with_codes = above.sums + code_sums[chosen]
+        subtotals = above.sums - self._sums_at_last_total
+        subtotals_with_codes = subtotals + code_sums[chosen] - self._code_sums_at_last_total
+        sums = np.stack([above.sums, with_codes, subtotals, subtotals_with_codes])
+
+        def match_sums(share: float, margin: Array | float = 0) -> Array:
+            is_within_margin = abs(rows - sums) < margin * (1 + EXACT_SHARE)
+            return np.asarray((_are_close(rows, sums, share) | is_within_margin).any(0))
 
         def holds_for_most(is_match: Array) -> Array:
             return np.asarray(2 * is_match.sum(1) > np.isfinite(rows).sum(1))
@@ -237,6 +257,12 @@ class TotalRowFinder:
             return int(chosen[is_total.argmax()])
         if is_last.any():
             is_doubtful = is_exact[-1] & (above.terms[-1] >= 2 * MIN_TERMS)
+            is_stale = match_sums(STALE_SHARE, above.peaks) & (abs(rows) > 4 * above.peaks)
+            is_stale &= above.terms >= 2 * MIN_TERMS
+            # A single high number is more often an outlier, unless it is very near the sum.
+            is_single = match_sums(0, above.peaks) & (above.terms >= MIN_TERMS_OF_SINGLE_SUM)
+            if holds_for_most(is_stale)[-1] and (is_stale[-1].sum() > 1 or is_single[-1].any()):
+                is_doubtful |= is_stale[-1]
             if is_doubtful.any():
                 self._last_row_doubt = int(lines[-1]), int(is_doubtful.argmax())
         return -1

@@ -73,8 +73,21 @@ def test_a_total_is_found_below_many_blocks(tmp_path):
         [[2**row] * 3 for row in (0, *range(20))],
         [[row, 999, 9999] for row in range(30)],
         [[row, -999 + 100 * row, 9999 - 400 * row] for row in range(30)],
+        [[row**2, 100 * row, row] for row in range(30)],
+        [*ROWS.tolist(), [150, 150, 150]],
+        [*ROWS.tolist(), [20, int(ROWS[1:, 1].sum()), 20]],
     ],
-    ids=["tiny", "constant", "idle", "doubling", "constant nines", "ordinary nines"],
+    ids=[
+        "tiny",
+        "constant",
+        "idle",
+        "doubling",
+        "constant nines",
+        "ordinary nines",
+        "counters",
+        "high last row",
+        "one outlier",
+    ],
 )
 def test_ordinary_rows_are_kept(tmp_path, rows):
     assert read(tmp_path, rows) == rows
@@ -85,6 +98,8 @@ def test_ordinary_rows_are_kept(tmp_path, rows):
     [
         ([*ROWS, [20.5, ROWS[:, 1].sum(), 11.5]], "line 42, column b"),
         ([ROWS.sum(0), *ROWS], "line 2, column a"),
+        ([*ROWS, ROWS[:-1].sum(0)], "line 42, column a"),
+        ([*ROWS, ROWS.sum(0) + ROWS[0]], "line 42, column a"),
         ([*ROWS[:9], [20, 9999, 20], *ROWS[9:]], "line 11, column b: 9999"),
         ([*ROWS[:9], [20, 20, -3276.8], *ROWS[9:]], "line 11, column c: -3276.8"),
     ],
@@ -102,6 +117,24 @@ def test_a_stale_total_is_a_question_wherever_it_stands(tmp_path, place):
     rows.insert(place, [*ROWS[:25].sum(0), "Total"])
     with pytest.raises(DataError, match=f"line {place + 2}, column a"):
         read(tmp_path, rows, "a,b,c,kind", features=[*"abc"])
+
+
+@pytest.mark.parametrize("gap", [[], [["", "", ""]]], ids=["quick parser", "careful parser"])
+@pytest.mark.parametrize("has_codes", [True, False])
+def test_a_total_is_found_with_or_without_the_listed_codes(tmp_path, gap, has_codes):
+    coded = np.array([[-999, -999, 12], [11, -999, -999]])
+    total = ROWS.sum(0) + np.where(has_codes | (coded > 0), coded, 0).sum(0)
+    rows = [*ROWS[:9], *coded, *gap, *ROWS[9:], total]
+    assert read(tmp_path, rows, missing_values=[-999], missing="drop") == ROWS.tolist()
+
+
+def test_the_question_on_a_code_names_all_keys_that_it_needs(tmp_path):
+    rows = [*ROWS[:9], [20, 9999, 20], *ROWS[9:]]
+    for keys in ({}, {"missing": "mean"}):
+        with pytest.raises(DataError) as caught:
+            read(tmp_path, rows, **keys)
+        assert "csv.missing_values: [9999]" in caught.value.hint
+        assert ("csv.missing: drop" in caught.value.hint) == (not keys)
 
 
 def find_totals(rows, text: list[str]) -> list[int]:

@@ -676,11 +676,15 @@ class _CsvSplitRows:
         """Return the question whether a number in the column at `place` is a reading."""
         name = self._columns.names[place]
         text = np.format_float_positional(self._dtype(code), trim="-")
+        keys = f"{CSV_KEY}.missing_values: [{text}]"
+        if self._settings.missing is None:
+            keys += (
+                f",\nand {CSV_KEY}.missing: drop to leave such rows out, or mean to fill them in"
+            )
         return RefusedDataError(
             f"{self._locate_number(files, place, code)}: {text} can be a reading, or a sensor's "
             "code for none",
-            f"If it is no reading, set {CSV_KEY}.missing_values: [{text}].\n"
-            f"{format_real_values_hint(name)}",
+            f"If it is no reading, set {keys}.\n{format_real_values_hint(name)}",
         )
 
     def _locate_number(self, files: Sequence[CsvFile], place: int, number: float) -> str:
