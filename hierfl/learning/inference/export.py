@@ -21,6 +21,7 @@ from hierfl.errors import ConfigError, HierflError, format_pip_command
 from hierfl.file_names import RunFiles
 from hierfl.learning.data.preprocessing import fill_with_mean
 from hierfl.learning.data.samples import Batch
+from hierfl.learning.inference.export_codes import CodeBlankingModel, can_blank_codes
 from hierfl.learning.inference.export_description import (
     ExportDescription,
     describe_exported_graph,
@@ -298,6 +299,8 @@ def _export_onnx(run: SavedModel, destination: Path) -> ExportDescription:
         example = {"input": torch.zeros(2, *shape, dtype=_choose_input_dtype(run))}
     else:
         raise ConfigError("--out", "an input of this model is not a single tensor")
+    if can_blank_codes(run):
+        module = CodeBlankingModel(module, run).eval()
     if find_output_scale(run) is not None:
         module = UnstandardizingModel(module, run).eval()
     _write_onnx_graph(module, example, destination, ["output"], description, dynamic_axes)

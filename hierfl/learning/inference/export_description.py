@@ -11,6 +11,7 @@ import torch
 
 from hierfl.config.types import get_spec_name
 from hierfl.file_names import RunFiles
+from hierfl.learning.inference.export_codes import can_blank_codes, describe_missing_codes
 from hierfl.learning.inference.output_units import find_output_scale
 from hierfl.learning.inference.saved_model import SavedModel
 from hierfl.learning.inference.target_names import list_prediction_columns, list_target_names
@@ -119,7 +120,7 @@ def describe_exported_graph(run: SavedModel, module: torch.nn.Module) -> ExportD
         text = f"its inputs are sounds from -1 to 1, one channel of {module.rate} samples a second"
         inputs = TensorDescription(text, (module.samples,))
     else:
-        inputs = _describe_model_inputs(run, standardizes=True)
+        inputs = _describe_model_inputs(run, standardizes=True, blanks_codes=can_blank_codes(run))
     outputs = _describe_outputs(run, converts=find_output_scale(run) is not None)
     return ExportDescription(_name_model(run), run.config.task, inputs, outputs)
 
@@ -157,7 +158,9 @@ def _describe_encoder_inputs(run: SavedModel, module: ModelWithEncoder) -> Tenso
     return TensorDescription(text + _describe_preparation(run), names=module.other_columns)
 
 
-def _describe_model_inputs(run: SavedModel, standardizes: bool) -> TensorDescription:
+def _describe_model_inputs(
+    run: SavedModel, standardizes: bool, blanks_codes: bool = False
+) -> TensorDescription:
     facts = run.facts
     standard = None if standardizes else run.standard
     text = "its inputs are those of the data"
@@ -178,7 +181,9 @@ def _describe_model_inputs(run: SavedModel, standardizes: bool) -> TensorDescrip
         text += f"; a missing number is {'NaN' if standardizes and run.standard else 0}"
     if facts.indicated_columns:
         text += ", and its COLUMN=<missing> is 1 instead of 0"
-    text += _describe_preparation(run)
+    if blanks_codes:
+        text += "; like `hierfl predict`, it takes fault codes as missing numbers"
+    text += _describe_preparation(run, blanks_codes)
     if facts.columns:
         text += "; the columns, in this order"
     shape = run.task.form(facts).shape
@@ -189,9 +194,11 @@ def _describe_model_inputs(run: SavedModel, standardizes: bool) -> TensorDescrip
     )
 
 
-def _describe_preparation(run: SavedModel) -> str:
+def _describe_preparation(run: SavedModel, blanks_codes: bool = False) -> str:
     """Return clauses on the steps that `predict` takes, but an exported file does not."""
     text = ""
+    if not blanks_codes and (codes := describe_missing_codes(run)):
+        text += f"; it would take {codes} as readings, so treat them as missing (NaN) first"
     if run.facts.categories:
         text += "; COLUMN=WORD is 1 if that column has the word, else 0"
     if (csv := run.config.data.dataset.csv) and csv.cycles:

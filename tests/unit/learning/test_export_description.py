@@ -34,6 +34,11 @@ SETTINGS = {
     "classification": [f"data.dataset={{csv: {{target: state, {FEATURES}}}}}"],
     "reconstruction": ["task=reconstruction", f"data.dataset={{csv: {{{FEATURES}}}}}"],
 }
+CODES = [
+    "task=regression",
+    "data.dataset={csv: {target: watts, features: [volts, room], missing: mean}}",
+    "data.dataset.csv.missing_values=[-127, 0, M]",
+]
 TABLE = "data/a/log.csv"
 
 
@@ -51,13 +56,18 @@ def train(hierfl: Run, kind: str) -> list[dict]:
         }
         for i in range(60)
     ]
+    if kind == "codes":
+        for row in rows[5::6]:
+            row["volts"] = -127
     Path(TABLE).parent.mkdir(parents=True)
     with open(TABLE, "w", newline="", encoding="utf-8") as file:
         writer = csv.DictWriter(file, rows[0])
         writer.writeheader()
         writer.writerows(rows)
     Path("t.yaml").write_text(TOPOLOGY)
-    options = [part for setting in SETTINGS[kind] for part in ("--set", setting)]
+    options = [
+        part for setting in (SETTINGS | {"codes": CODES})[kind] for part in ("--set", setting)
+    ]
     result = hierfl("run", "t.yaml", "--out", "run", *options)
     assert result.code == 0, result.err
     return rows
@@ -177,3 +187,25 @@ def test_the_graph_of_a_folder_names_its_columns_and_targets(hierfl: Run) -> Non
     assert "room=Küche" in json.loads(metadata["inputs"])["names"]
     assert json.loads(metadata["outputs"])["names"] == ["watts", "amps"]
     assert "prediction_0 is watts, prediction_1 is amps" in hierfl("predict", "model", TABLE).err
+
+
+def test_a_description_lists_the_codes_that_the_file_would_take_as_readings(hierfl: Run) -> None:
+    train(hierfl, "codes")
+    printed = hierfl("export", "run", "--out", "model.pt").out
+    for text in (printed, json.loads(Path("model.pt.json").read_bytes())["inputs"]["text"]):
+        assert "-127, 0, -999, -999.25," in text and "(in any numeric column)" in text
+
+
+@pytest.mark.slow
+def test_an_onnx_file_takes_codes_as_missing_like_predict(hierfl: Run) -> None:
+    runtime = pytest.importorskip("onnxruntime")
+    pytest.importorskip("onnxscript")
+    row = train(hierfl, "codes")[0]
+    assert hierfl("export", "run", "--out", "model.onnx").code == 0
+    session = runtime.InferenceSession("model.onnx")
+    inputs = json.loads(session.get_modelmeta().custom_metadata_map["inputs"])
+    assert "volts=<missing>" in inputs["names"]
+    rows = [row | {"volts": volts} for volts in (-999, -999.9, -127, 0, 235, 225)]
+    values = session.run(None, {"input": build_inputs(rows, inputs, "codes")})[0].ravel()
+    rows[:4] = [row | {"volts": None}] * 4
+    assert values == pytest.approx(api.load_model("run").predict(rows), rel=1e-4)
