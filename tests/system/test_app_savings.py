@@ -61,7 +61,7 @@ def main(grid, context):
         ("", "--vote --compress"),
         ("--edges=1 --edge-mode=relay", "--one-bit"),
         ("--edges=1 --edge-mode=average", "--vote --compress"),
-        ("--edges=1", "--edge-rounds=3 --compress"),
+        ("--edges=1 --edge-mode=strategy", "--edge-rounds=3 --compress"),
     ],
 )
 def test_the_baseline_is_the_payload_of_the_plain_run(tmp_path, nodes, options):

@@ -54,6 +54,7 @@ def test_a_flower_app_goes_on_without_a_device_and_an_edge(tmp_path):
             "path": str(APPS / "numpy"),
             "run_config": run_config,
         },
+        "restart": "never",
         "quorum": {"heartbeat": 2},
         "cloud": {"min_edges": 2},
         "edges": [
