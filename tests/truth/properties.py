@@ -112,6 +112,12 @@ def check_shares_are_as_configured(trained: Trained) -> None:
 
 def check_reported_metrics(trained: Trained) -> None:
     """The reported metrics equal scikit-learn's for `predict` on the held-out samples."""
+    summary = trained.run.summary
+    if "reason" in summary.get("worse_than_former", {}):
+        # A device that joins late has not evaluated the last model, so the run has no comparison.
+        assert trained.problem.case["joining"] == "on", summary["worse_than_former"]
+        assert not summary.get("metrics")
+        return
     reported = _get_reported_metrics(trained)
     rows = _get_evaluated_rows(trained)
     problem = trained.problem
@@ -364,6 +370,8 @@ def _get_reported_metrics(trained: Trained) -> dict[str, float]:
     summary = trained.run.summary
     if worse := summary.get("worse_than_former"):
         former = json.loads((trained.run.folder / "former.json").read_text())
+        if "reason" in worse:  # the two models were not compared
+            return former
         return former | {worse["metric"]: worse["former"]}
     if not trained.run.config.evaluate.keep_best:
         return summary
