@@ -90,6 +90,9 @@ def test_each_task_learns_and_reports_metrics(task: str, monkeypatch: pytest.Mon
     """The figures of the model get better, on a device's own samples."""
     shorten_rate_trials(monkeypatch)
     made(monkeypatch, *flags("own", task, "one"))
+    data = ["--data", "data/device-1"]
+    if task == "reconstruction":  # each device has its own scaling
+        data += ["--name", "device-1"]
     losses = []
     # Only the short run adapts the model and has threads. Adapting takes longer than the rounds,
     # and threads wait for each other while other tests use the cores.
@@ -100,13 +103,10 @@ def test_each_task_learns_and_reports_metrics(task: str, monkeypatch: pytest.Mon
         lines = Path(f"runs/{rounds}/metrics.jsonl").read_text().splitlines()
         losses.append(json.loads(lines[-1])["train_loss"])
         sys.modules.pop("task", None)
-        assert run("evaluate", f"runs/{rounds}", "--data", "data/device-1") == 0
+        assert run("evaluate", f"runs/{rounds}", *data) == 0
     assert losses[1] < 0.8 * losses[0]
     if task != "segmentation":  # a score is one number
-        assert (
-            run("evaluate", "runs/12", "--data", "data/device-1", "--out", "runs/12/scores.csv")
-            == 0
-        )
+        assert run("evaluate", "runs/12", *data, "--out", "runs/12/scores.csv") == 0
         assert len(Path("runs/12/scores.csv").read_text().splitlines()) > 150
 
 
