@@ -507,6 +507,9 @@ def test_the_printed_commands_start_a_changed_federation(project, tmp_path, inse
         assert f"model {run_directly(topology, tmp_path / 'direct')}" in project.read_log("cloud")
         kept = next(re.finditer(r"/state/demo-[\d-]+", advice))[0]
         project.engine.run_in_shell(f"docker cp demo-cloud:{kept} kept", project.folder)
+        # The advice keeps the volumes of b, which has left the file, so `down -v` misses them.
+        volumes = [f"{project.folder.name}_b-{kind}" for kind in ("state", "certs")]
+        project.engine("volume", "rm", *(volumes[:1] if insecure == "true" else volumes))
     assert summary(project.folder / "kept")["rounds"] == 3
 
 
