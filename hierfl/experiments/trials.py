@@ -496,7 +496,8 @@ def _prepare_trial_command(
     """Return the command that resumes a trial with checkpoints, or starts it from scratch."""
     config = trial.config
     folder = trial.folder
-    unfinished = (folder / RunFiles.CHECKPOINTS).exists()
+    # A run in memory has no checkpoints, but keeps the records of its samples in their folder.
+    unfinished = config.runtime != "memory" and (folder / RunFiles.CHECKPOINTS).exists()
     if unfinished and (changed := describe_code_change(config, folder)):
         print(
             f"warning: {folder.name} starts again, since its code has changed: {changed}",
