@@ -104,7 +104,7 @@ def test_mixed_ballots_do_not_depend_on_the_number_of_threads() -> None:
 import hashlib, numpy as np
 from hierfl.numerics import robust
 matrix = np.random.default_rng(1).standard_normal((33, 50_000), np.float32)
-mixed = robust.nearest(50_000, lambda block: matrix[:, block].copy())
+mixed = robust.compute_nearest_neighbor_median(50_000, lambda block: matrix[:, block].copy())
 print(hashlib.sha256(mixed).hexdigest())
 """
     hashes = {

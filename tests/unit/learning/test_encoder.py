@@ -182,7 +182,7 @@ def test_from_photos_to_the_class_of_a_new_one(hierfl: Run) -> None:
     [
         {"task": "reconstruction", "model": {"autoencoder": {"hidden": [4]}}},
         pytest.param(
-            {"privacy": {"epsilon": 8, "delta": 1e-3, "rate": 0.5}}, marks=pytest.mark.slow
+            {"privacy": {"epsilon": 8, "delta": 1e-3, "sample_rate": 0.5}}, marks=pytest.mark.slow
         ),
     ],
 )

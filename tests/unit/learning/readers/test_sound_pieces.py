@@ -56,7 +56,7 @@ def test_only_silence_tells_short_noise_from_long_noise(tmp_path, keys, samples)
     clips = [make_room(samples if short else RATE, seed) for seed, short in enumerate(is_short)]
     loudness = compute_inputs(tmp_path, clips, **keys).mean(2)
     accuracy = cross_val_score(LogisticRegression(max_iter=2000), loudness, is_short).mean()
-    assert accuracy > 0.95 if "rules" in keys else accuracy < 0.7
+    assert accuracy > 0.95 if "padding" in keys else accuracy < 0.7
 
 
 def test_a_trimmed_clip_continues_with_its_room_and_not_with_its_sound(tmp_path):
