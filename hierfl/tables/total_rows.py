@@ -167,6 +167,9 @@ class TotalRowFinder:
         if self._last_row_doubt is not None or self._first_row is None:
             return self._last_row_doubt
         is_far = (self._labelled_peaks / 2 > self._plain_peaks) & (self._plain_peaks > 0)
+        # In a long table, a number a little above the readings is too small for their sum.
+        is_much_of_sum = self._labelled_peaks > STALE_SHARE * abs(self._readings.sums)
+        is_far &= is_much_of_sum | (self._labelled_peaks / (2 * MIN_TERMS) > self._plain_peaks)
         is_category = _is_category(self._labelled_count, self._plain_count)
         if is_far.any() and self._plain_count >= MIN_TERMS and not is_category:
             return int(self._labelled_peak_lines[is_far.argmax()]), int(is_far.argmax())
