@@ -309,6 +309,16 @@ class Config(ConfigSection):
         return self.failover is not None or self.mobility is not None
 
     @property
+    def admits_strangers(self) -> bool:
+        """Whether an edge has free names for devices that join, by `devices: any` or `least`.
+
+        `security` does not count: it may differ between the nodes of a run, and between a run and
+        its replay, so no result may depend on it.
+        """
+        edges = (inner.node for inner in self.tree.inner)
+        return any(edge.least is not None and edge.least < len(edge.devices) for edge in edges)
+
+    @property
     def is_simulated(self) -> bool:
         """Whether the run's duration is simulated from `speeds` and `links`."""
         return self.runtime == "memory" and bool(self.speeds)

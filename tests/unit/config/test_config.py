@@ -167,6 +167,21 @@ def test_lookups_of_parents_and_children() -> None:
         config.tree.parent_of("cloud")
 
 
+@pytest.mark.parametrize(
+    ("edges", "is_admitted"),
+    [
+        ("[{name: a, devices: 3}]", False),
+        ("[{name: a, devices: 3, min_devices: 1}]", False),
+        ("[{name: a, devices: 3, least: 3}]", False),
+        ("[{name: r, least: 1, edges: [{name: a, devices: 1}, {name: b, devices: 1}]}]", False),
+        ("[{name: a, devices: [x, y], least: 1}]", True),
+        ("[{name: a, devices: 3}, {name: r, edges: [{name: b, devices: any}]}]", True),
+    ],
+)
+def test_strangers_can_join_where_an_edge_has_free_names(edges: str, is_admitted: bool) -> None:
+    assert load_config(None, [f"edges={edges}"]).admits_strangers == is_admitted
+
+
 def test_a_config_is_immutable() -> None:
     with pytest.raises(ValidationError, match="frozen"):
         load_config(None).algorithm.lr = 1.0  # type: ignore[misc]
