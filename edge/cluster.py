@@ -31,6 +31,7 @@ from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.checkpoint.sync_rule import can_sync_in_background
 from hierfl.config import CLOUD, Config
+from hierfl.config.data_section import MAX_DEVICE_EXAMPLES
 from hierfl.edge.acknowledgement import AckMerger
 from hierfl.edge.cluster_model import ClusterModel
 from hierfl.edge.device_shares import DeviceShares
@@ -51,7 +52,7 @@ from hierfl.membership.pacing import RoundPaces
 from hierfl.planning.plan import RunPlan
 from hierfl.protocol.messages import Base, BaseAck, OutOfSync, Redo, Report
 from hierfl.protocol.placement import DevicePlacement
-from hierfl.protocol.sample_weights import SampleWeights
+from hierfl.protocol.sample_weights import SampleWeights, get_example_limit
 from hierfl.protocol.vectors import vector_to_bytes
 from hierfl.rounds.adaptation import AdaptationPoller
 from hierfl.rounds.coordinator import RoundCoordinator
@@ -62,10 +63,6 @@ from hierfl.telemetry.progress import NodeProgress
 from hierfl.telemetry.tier_traffic import TierTraffic
 
 log = logging.getLogger(__name__)
-
-MAX_DEVICE_EXAMPLES = 1 << 31
-"""The most samples that a device may report: the sum over all devices and steps of a round stays
-below 2^63."""
 
 
 class EdgeCluster(InnerNodeFollower):
@@ -158,7 +155,7 @@ class EdgeCluster(InnerNodeFollower):
         selector = self._participants.selector
         self._recovery = ClusterRecovery(self._model, self._account, selector, lost_steps)
         self._sample_weights = SampleWeights(
-            config.weights == "equal", config.data.max_examples, grid.names
+            config.weights == "equal", get_example_limit(config), grid.names
         )
         self._shares = DeviceShares(config)
         # A majority ignores the devices' weights, so they matter only between edges.

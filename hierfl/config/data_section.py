@@ -493,11 +493,15 @@ class Dataset(ConfigSection):
         return self.name or self.reader[0]
 
 
-_ExampleCount = Annotated[Int, Field(ge=1, le=2**31)]
+MAX_DEVICE_EXAMPLES = 1 << 31
+"""The most samples that a device may report: the sum over all devices and steps of a round stays
+below 2^63."""
+
+_ExampleCount = Annotated[Int, Field(ge=1, le=MAX_DEVICE_EXAMPLES)]
 ExampleLimit = Annotated[
     _ExampleCount,
     BeforeValidator(
-        lambda value: 2**31 if value == "unlimited" else value,
+        lambda value: MAX_DEVICE_EXAMPLES if value == "unlimited" else value,
         json_schema_input_type=_ExampleCount | Literal["unlimited"],
     ),
 ]
@@ -523,7 +527,8 @@ class Data(ConfigSection):
         transforms: torchvision's transforms for all samples.
         augment: further transforms, for training samples only.
         max_examples: caps the number of samples by which a device is weighted in a mean;
-            `unlimited` weights as FedAvg does; null: a device or an edge weighs at most 3 times the
+            `unlimited` weights as FedAvg does; null: `unlimited`, but where strangers can join
+            (`devices: any`, or `least` at an edge), a device or an edge weighs at most 3 times the
             median of its parent's children.
         homes: the original devices of each edge. `hierfl assign` writes it, so that devices keep
             their samples when it moves them.

@@ -1,8 +1,9 @@
-"""The weights of a parent's children in a mean: their numbers of samples, with an upper limit.
+"""The weights of a parent's children in a mean: their numbers of samples, which may be limited.
 
 A parent cannot verify the number of samples that a child reports. Without a limit, a child that
 reports 2^31 samples would determine the mean of its cluster and, through its edge, the global
-model.
+model. But a limit also takes weight from honest large devices, so there is one by default only
+where strangers can join.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from hierfl.config import CLOUD, Config
+from hierfl.config.data_section import MAX_DEVICE_EXAMPLES
 from hierfl.config.reach import EdgeReach
 
 log = logging.getLogger(__name__)
@@ -20,9 +22,8 @@ log = logging.getLogger(__name__)
 MAX_MEDIAN_MULTIPLE = 3
 """The limit for a child's samples, as a multiple of the median of its parent's children.
 
-In the default topology it has no effect on honest devices: with `iid` all have the same number, and
-with `dirichlet` (alpha 0.3) the largest device had at most 2.7 times the median in 20 draws. In
-larger clusters a device may have up to 5.7 times the median, and is limited.
+Among three honest devices with `dirichlet` (alpha 0.3), the largest had at most 2.7 times the
+median in 20 draws. In larger clusters a device may have up to 5.7 times the median, and is limited.
 
 Measured with a device that reports 2^31 samples, in a federation of two clusters with 5 classes
 each (96.9% accuracy without it): 50.1% without a limit and with 10 times the median, 78.3% with 3
@@ -36,17 +37,23 @@ LIMITED_WEIGHT_PATTERN = re.compile(r"reports \d+ samples; only \d+ of them coun
 """Finds the warning of `SampleWeights.cap_examples` in a log."""
 
 
+def get_example_limit(config: Config) -> int | None:
+    """Return the most samples by which a device is weighted; None: a multiple of the median."""
+    if config.data.max_examples is None and not config.admits_strangers:
+        return MAX_DEVICE_EXAMPLES
+    return config.data.max_examples
+
+
 @dataclass
 class SampleWeights:
     """Caps the sample counts that children report, which are their weights in a mean.
 
-    By default, the limit per device is a multiple of the lower median of the samples per device.
     The limit of an edge grows with the number of its devices.
 
     Args:
         equal: every child counts as one sample (`weights: equal`).
-        max_examples: the limit per device (`data.max_examples`); None: `MAX_MEDIAN_MULTIPLE` times
-            the median.
+        max_examples: the limit per device (`get_example_limit`); None: `MAX_MEDIAN_MULTIPLE` times
+            the lower median of the samples per device.
         names: the children's names by node id, for the log.
         devices: the number of devices below each child in the topology, by node id; default 1.
             Devices that have not joined do not count: see `set_devices`.
@@ -66,7 +73,7 @@ class SampleWeights:
         reach = EdgeReach(config)
         for node_id, name in names.items():
             devices[node_id] += len(reach.list_guests(name))
-        return cls(config.weights == "equal", config.data.max_examples, names, devices)
+        return cls(config.weights == "equal", get_example_limit(config), names, devices)
 
     def set_devices(self, node_id: int, devices: int) -> None:
         """Set how many of the devices below a child take part, from what the child reports."""
@@ -127,7 +134,7 @@ class SampleWeights:
             claimed: the samples that each child reports, by node id.
             parent: the name of the children's parent.
         """
-        if self.equal or self.max_examples:  # the user has chosen the weights
+        if self.equal or self.max_examples:
             return []
         counted = self.compute_weights(claimed)
         limited = [node_id for node_id in claimed if counted[node_id] < claimed[node_id]]
@@ -140,9 +147,9 @@ class SampleWeights:
         held, weight = (float(f"{share:.1g}") for share in (held, weight))
         return [
             f"the largest nodes of {parent} hold about {100 * held:g}% of its samples, but have "
-            f"{100 * weight:g}% of the weight, since a device counts with at most "
-            f"{MAX_MEDIAN_MULTIPLE} times the median number of samples. To count all samples, set "
-            "data.max_examples to unlimited."
+            f"{100 * weight:g}% of the weight. Where strangers can join, a device counts with at "
+            f"most {MAX_MEDIAN_MULTIPLE} times the median number of samples. If you trust all "
+            "devices, set data.max_examples to unlimited."
         ]
 
     def _compute_median(self, held: Mapping[int, int]) -> int:
@@ -171,7 +178,7 @@ def compute_device_weights(
         if not names:
             continue
         devices = {index: len(weights_below[name]) for index, name in names.items()}
-        limits = SampleWeights(config.weights == "equal", config.data.max_examples, names, devices)
+        limits = SampleWeights(config.weights == "equal", get_example_limit(config), names, devices)
         counted = limits.compute_weights({index: examples[name] for index, name in names.items()})
         examples[parent] = sum(counted.values())
         if is_majority and parent in tree.clusters:

@@ -10,6 +10,7 @@ import pytest
 import hierfl
 from hierfl.cloud.metrics import rebuild_summary
 from hierfl.cloud.views.summary import format_summary_lines
+from hierfl.config import Config
 from hierfl.runs.status import read_status
 from hierfl.runs.step_record import read_step_record
 from tests.federation.memory_runs import run
@@ -167,6 +168,7 @@ def test_a_metric_without_a_late_device_says_so_and_decides_nothing(tmp_path, tr
 def test_a_limited_weight_gets_a_warning_whose_remedy_works(tmp_path, monkeypatch, tree, parent):
     monkeypatch.setitem(SAMPLES, "a", 10)
     monkeypatch.setitem(SAMPLES, "b", 10)
+    monkeypatch.setattr(Config, "admits_strangers", True)  # nobody can join a run in memory
     results = {
         limit: run(tmp_path / limit, *OWN_DATA, f"edges={tree}", f"data.max_examples={limit}")
         for limit in ("null", "unlimited")

@@ -143,7 +143,7 @@ def test_devices_that_never_joined_do_not_lower_the_weight_of_others(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The limit of a weight grows with the number of devices that take part."""
-    open_ = "{name: north, edges: [{name: a, devices: 10}]}"
+    open_ = "{name: north, edges: [{name: a, devices: 10, least: 2}]}"
     sets = [f"edges=[{open_}, {{name: south, devices: 1}}]", "algorithm.rounds=2"]
     federation = toy([*sets, "quorum.devices=0.2", "quorum.step_timeout=0.01"])
     for i in range(2, 10):

@@ -1,4 +1,4 @@
-"""What a device says it holds is worth no more than its cluster makes believable."""
+"""Each sample has the same weight, unless strangers can join and claim any number of them."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from tests.federation.toy import Toy, toy
 
 HALF = {"east-0": 100, "east-1": 100, "east-2": 100, "west-0": 100, "west-1": 100, "west-2": 100}
 ALGORITHMS = ["hier-signsgd", "dc-hier-signsgd", "hier-fedavg", "ef-lion", "hier-sgd", "ef-fedavg"]
+OPEN_EDGES = "edges=[{name: east, devices: 3, least: 2}, {name: west, devices: 3}]"
 
 
 def federation(algorithm: str, held: dict[str, int], *sets: str) -> Toy:
@@ -19,15 +20,42 @@ def federation(algorithm: str, held: dict[str, int], *sets: str) -> Toy:
     return toy(overrides, targets=targets, examples=held)
 
 
+@pytest.mark.parametrize(
+    "edges",
+    [
+        "[{name: e, devices: [old, a, b]}]",
+        "[{name: e, devices: [old]}, {name: f, devices: [a]}, {name: g, devices: [b]}]",
+        "[{name: r, edges: [{name: e, devices: [old]}, {name: f, devices: [a]}], uplink: "
+        "{codec: float32}}, {name: g, devices: [b]}]",
+    ],
+)
+@pytest.mark.parametrize(("limit", "counted"), [("null", 50_000), ("unlimited", 50_000), (30, 30)])
+def test_fedavg_finds_the_mean_of_all_samples(edges: str, limit: str | int, counted: int) -> None:
+    sets = [
+        f"edges={edges}",
+        f"data.max_examples={limit}",
+        "algorithm={name: hier-fedavg, lr: 1, momentum: 0, schedule: constant, edge_steps: 1, "
+        "rounds: 1, options: {local_steps: 1}}",
+        "downlink.codec=float32",
+    ]
+    targets = {"old": 0.0, "a": 100.0, "b": 100.0}
+    run = toy(sets, targets=targets, examples={"old": 50_000, "a": 5, "b": 5})
+    run.run()
+    # A step with the rate 1 leads each device to its target, plus standard normal noise.
+    weights = run.strategy.base
+    expected = np.average([*targets.values()], weights=[counted, 5, 5])
+    assert weights.mean() == pytest.approx(expected, abs=5 / np.sqrt(weights.size))
+
+
 @pytest.mark.medium
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_an_inflated_sample_count_is_capped_at_a_multiple_of_the_others(algorithm: str) -> None:
-    thief = federation(algorithm, HALF)
+    thief = federation(algorithm, HALF, OPEN_EDGES)
     other_device(thief, of_acks(lambda round_, said: changed(said, examples=2**31)))
     thief.run()
-    believed = federation(algorithm, {**HALF, "east-1": MAX_MEDIAN_MULTIPLE * 100})
+    believed = federation(algorithm, {**HALF, "east-1": MAX_MEDIAN_MULTIPLE * 100}, OPEN_EDGES)
     believed.run()
-    honest = federation(algorithm, HALF)
+    honest = federation(algorithm, HALF, OPEN_EDGES)
     honest.run()
     if algorithm != "ef-lion":  # there a device weighs what it sends itself
         np.testing.assert_array_equal(thief.strategy.base, believed.strategy.base)
@@ -61,6 +89,6 @@ def test_devices_that_rest_do_not_lower_the_weight_of_other_clusters(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """One of one device takes part, and two of ten: both clusters count as they are."""
-    edges = "edges=[{name: one, devices: 1}, {name: ten, devices: 10}]"
+    edges = "edges=[{name: one, devices: 1}, {name: ten, devices: 10, least: 9}]"
     toy([edges, "algorithm.participation=0.2"]).run()
     assert "of them count" not in caplog.text
