@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import cast
 
 import numpy as np
@@ -151,7 +151,7 @@ class FlowerAggregation(Aggregation):
             self._make_reply(node, child, weights, missed) for node, child in children.items()
         ]
         self._requests = {}
-        with self._call_strategy("aggregate_train", state.round, _REPLY_HINT), self._hide_noise():
+        with self._call_strategy("aggregate_train", state.round, _REPLY_HINT):
             result = self._strategy.aggregate_train(state.round, replies)
         with report_strategy_errors(
             f"reading the result of {type(self._strategy).__name__}.aggregate_train",
@@ -243,20 +243,22 @@ class FlowerAggregation(Aggregation):
 
     @contextmanager
     def _call_strategy(self, method: str, round_: int, hint: str | None = None) -> Iterator[None]:
-        """Seed the global generators, with which Flower samples nodes, and report errors."""
+        """Seed the global generators, and report errors.
+
+        Only `configure_train`, which samples nodes, draws from `seed`. Any other draw may be noise
+        for privacy, which a node that knows the seed could subtract.
+        """
         generator = make_keyed_generator(self._config.seed, CLOUD, round_, 0, method)
+        secret = None
+        if method != "configure_train":
+            secret = draw_noise_secret()
         with (
             seeded_rng(int(generator.integers(1 << 63)), user_code=True),
+            NoiseSource(secret).seed_global_rngs(),
             draw_secret_noise(),
             report_strategy_errors(f"{method} in round {round_}", hint),
         ):
             yield
-
-    def _hide_noise(self) -> AbstractContextManager[None]:
-        """Return a context in which a private strategy's own draws do not follow from `seed`."""
-        if has_noise_multiplier(self._strategy):
-            return NoiseSource(draw_noise_secret()).seed_global_rngs()
-        return nullcontext()
 
     def _warn(self, *warnings: str) -> None:
         for warning in warnings:

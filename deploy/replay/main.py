@@ -249,8 +249,8 @@ def _add_release_hint(folder: Path) -> Iterator[None]:
 
 REPRODUCIBILITY_HINT = (
     "A run has the same bits with the same data, hierfl, PyTorch, threads and kind of CPU; "
-    "config.yaml of the run folder must be as it was. Some faults are not recorded: see Replay in "
-    "`hierfl docs reliability`."
+    "config.yaml of the run folder must be as it was, and cloud.strategy must draw no secret "
+    "numbers. Some faults are not recorded: see Replay in `hierfl docs reliability`."
 )
 
 

@@ -69,9 +69,10 @@ class DecayingAdam(FedAdam):
 
     def __init__(self):
         super().__init__(eta=0.01)
+        self.generator = random.Random(0)
 
     def aggregate_train(self, server_round, replies):
-        self.eta *= random.uniform(0.9, 1.0)
+        self.eta *= self.generator.uniform(0.9, 1.0)
         return super().aggregate_train(server_round, replies)
 
 

@@ -67,8 +67,22 @@ class Drawing(FedAvg):
         return super().aggregate_train(*arguments)[0], {"drawn": np.random.normal()}
 
 
-class DrawingNoise(Drawing):
-    noise_multiplier = 1.0
+class OwnGenerator(FedAvg):
+    def __init__(self):
+        super().__init__()
+        self.generator = np.random.default_rng(np.random.randint(2**31))
+
+    def aggregate_train(self, *arguments):
+        return super().aggregate_train(*arguments)[0], {"drawn": self.generator.normal()}
+
+
+class Sampling(FedAvg):
+    def configure_train(self, *arguments):
+        self.drawn = np.random.normal()
+        return super().configure_train(*arguments)
+
+    def aggregate_train(self, *arguments):
+        return super().aggregate_train(*arguments)[0], {"drawn": self.drawn}
 
 
 def configure(strategy, **keys):
@@ -121,11 +135,13 @@ def test_the_update_follows_the_strategys_formula(strategy, edges, change, loss)
     assert cloud.warnings == []
 
 
-@pytest.mark.parametrize("name", ["make_private", "Delegating", "DrawingNoise", "Drawing"])
-def test_only_the_noise_of_privacy_differs_between_runs(name):
+@pytest.mark.parametrize(
+    "name", ["make_private", "Delegating", "Drawing", "OwnGenerator", "Sampling"]
+)
+def test_only_the_draws_of_configure_train_follow_from_the_seed(name):
     updates = [SmallCloud(f"{__name__}:{name}").run_round() for _ in range(2)]
     first, second = [(update.change.tolist(), update.metrics) for update in updates]
-    assert (first == second) == (name == "Drawing")
+    assert (first == second) == (name == "Sampling")
 
 
 def test_a_run_with_secret_noise_cannot_be_replayed():
