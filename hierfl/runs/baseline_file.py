@@ -12,7 +12,7 @@ from pydantic import BaseModel, Field, FiniteFloat, PlainSerializer, model_valid
 from hierfl.config.sections import METRIC_MODES
 from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_surrogates, escape_unprintable
-from hierfl.units import format_metric
+from hierfl.units import format_metric, join_names
 
 Count = Annotated[int, Field(ge=0, lt=1 << 63)]
 
@@ -131,9 +131,16 @@ def read_baseline_record(folder: Path, round_: int) -> BaselineRecord | None:
 def format_baseline_lines(
     folder: Path, round_: int, metrics: Mapping[str, float | None]
 ) -> Iterator[str]:
-    """Yield each trivial predictor's (baseline's) scores in a round, if the model has any."""
+    """Yield each trivial predictor's (baseline's) scores in a round, if the model has any.
+
+    A last line names the classes that the scores do not cover.
+    """
     record = read_baseline_record(folder, round_)
     if record is None or not metrics:
         return
     for baseline in record.baselines:
         yield baseline.describe()
+    if record.classes is not None and record.classes.unit == "sample":
+        counts = zip(record.classes.names, record.classes.targets, strict=True)
+        if absent := join_names([name for name, count in counts if not count]):
+            yield escape_unprintable(f"The scores cover no sample of these classes: {absent}.")

@@ -18,9 +18,7 @@ from tests.support.suite.expected_warnings import (
     LACKING_CLASSES,
     RENUMBERED_CLASSES,
     SAME_DATA,
-    UNCOVERED_CLASS,
     UNUSED_LOADER_SETTING,
-    UNUSUAL_PRIVATE_DATA,
     expect_warnings,
 )
 
@@ -58,8 +56,7 @@ def test_classes_keep_their_numbers_even_without_samples(tmp_path, caplog, parti
 def test_nodes_that_disagree_are_matched_by_name(tmp_path, caplog, form, privacy):
     nodes = {"a": {"classes": NAMES[1:]}, "b": {"classes": NAMES[::-1]}}
     topology = make_topology(form=form, nodes=nodes) | {"loss": {"balance": True}}
-    warnings = RENUMBERED_CLASSES, UNUSUAL_PRIVATE_DATA if privacy else UNCOVERED_CLASS
-    assert train(topology | {"privacy": privacy}, tmp_path, *warnings) == SORTED
+    assert train(topology | {"privacy": privacy}, tmp_path, RENUMBERED_CLASSES) == SORTED
     assert SORTED_TEXT in caplog.text
     assert all(hierfl.load_model(tmp_path).facts.counts)
 
@@ -101,7 +98,7 @@ def test_nodes_that_share_data_take_the_clouds_order(tmp_path, caplog):
     ("options", "warnings"),
     [
         ({}, []),
-        ({"nodes": {"a": {"classes": NAMES[::-1]}}}, ["matched by number", UNCOVERED_CLASS]),
+        ({"nodes": {"a": {"classes": NAMES[::-1]}}}, ["matched by number"]),
         ({"form": "parts"}, ["matched by number", UNUSED_LOADER_SETTING]),
     ],
 )
@@ -116,7 +113,7 @@ def test_sorted_runs_warn_of_classes_that_share_a_number(tmp_path, caplog, optio
 @pytest.mark.parametrize("partition", ["own", "iid"])
 def test_start_from_keeps_its_order_unless_told_otherwise(tmp_path, caplog, partition):
     train(make_topology(partition), tmp_path / "first", *PARTITION_WARNINGS[partition])
-    warnings = [SAME_DATA, UNCOVERED_CLASS] if partition == "own" else []
+    warnings = PARTITION_WARNINGS[partition]
     topology = make_topology(partition, classes=NAMES[::-1]) | {
         "start_from": str(tmp_path / "first")
     }

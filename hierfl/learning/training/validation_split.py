@@ -135,7 +135,12 @@ def split_node_samples(
 
     warnings = [sides.warning] if sides.warning else []
     if classes is not None:
-        warnings += _describe_missing_classes(classes, source.labels, is_trained, is_held_out)
+        # The metrics of several devices are added, so only the run's summary knows what they lack.
+        if not config.data.is_own or len(config.tree.devices) == 1:
+            text = "its metrics do not cover {}, of which it holds out no sample"
+            warnings += _describe_missing_classes(text, classes, source.labels, is_held_out)
+        text = "data.validation leaves it no training sample of {}"
+        warnings += _describe_missing_classes(text, classes, source.labels, is_trained)
     return ValidationSplit(
         samples.take_subset(torch.from_numpy(np.flatnonzero(is_trained))),
         samples.take_subset(torch.from_numpy(np.flatnonzero(is_held_out))),
@@ -226,17 +231,12 @@ def _read_classes(samples: SampleSet, facts: Facts) -> Integers | None:
 
 
 def _describe_missing_classes(
-    classes: Integers, labels: Sequence[str] | None, is_trained: Mask, is_held_out: Mask
+    text: str, classes: Integers, labels: Sequence[str] | None, side: Mask
 ) -> list[str]:
-    """Return a warning for each side that lacks classes."""
-    warnings = []
-    for side, text in (
-        (is_held_out, "its metrics do not cover {}, of which it holds out no sample"),
-        (is_trained, "data.validation leaves it no training sample of {}"),
-    ):
-        missing = np.setdiff1d(classes, classes[side]).tolist()
-        names = [str(labels[number] if labels else number) for number in missing]
-        if names:
-            noun = "the class" if len(names) == 1 else "the classes"
-            warnings.append(text.format(f"{noun} {join_names(names, MAX_NAMED_CLASSES)}"))
-    return warnings
+    """Return the warning `text` with the classes that one side lacks; none if it has all."""
+    missing = np.setdiff1d(classes, classes[side]).tolist()
+    names = [str(labels[number] if labels else number) for number in missing]
+    if not names:
+        return []
+    noun = "the class" if len(names) == 1 else "the classes"
+    return [text.format(f"{noun} {join_names(names, MAX_NAMED_CLASSES)}")]

@@ -9,9 +9,11 @@ from PIL import Image
 from hierfl.config import read_config
 from hierfl.config.kept_settings import inherit_reader_settings
 from hierfl.errors import DataError
+from hierfl.file_names import RunFiles
 from hierfl.learning.data.types import Data
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.tasks import Task
+from hierfl.runs.baseline_file import BaselineRecord, ClassCounts, format_baseline_lines
 from tests.unit.learning.split_tables import configure, load, write_csv
 
 INPUTS = np.random.default_rng(0).normal(size=(900, 4)).round(4)
@@ -182,8 +184,18 @@ def test_recordings_stay_whole_and_a_learnt_one_is_never_held_out(seed, tmp_path
 
 def test_a_class_that_cannot_be_evaluated_is_named(tmp_path):
     write_csv(tmp_path / "log.csv", row=range(300), label=["a"] * 99 + ["fall"] + ["b"] * 200)
-    remark = load(tmp_path, *CLASSES).remarks[-1]
+    remark = load(tmp_path, *CLASSES, "edges=[{name: east, devices: 1}]").remarks[-1]
     assert "metrics do not cover the class fall" in remark
+    # Another device may hold out samples of the class.
+    assert "fall" not in " ".join(load(tmp_path, *CLASSES).remarks)
+
+
+def test_the_summary_names_the_classes_that_no_device_has_held_out(tmp_path):
+    counts = ClassCounts(names=["a", "fall"], unit="sample", targets=[9, 0], hits=[9, 0])
+    record = BaselineRecord(round=1, classes=counts)
+    (tmp_path / RunFiles.BASELINE).write_text(record.model_dump_json())
+    (line,) = format_baseline_lines(tmp_path, 1, {"accuracy": 1.0})
+    assert line == "The scores cover no sample of these classes: fall."
 
 
 def test_a_stored_run_keeps_its_split_and_filling_and_hands_them_on(tmp_path):
