@@ -1,4 +1,4 @@
-"""Masks a device's ballots and data statistics, so that its edge can read only their sum.
+"""Masks a device's ballots, classes and data statistics, so that its edge can read only their sum.
 
 `hierfl.secure` has the arithmetic.
 
@@ -15,7 +15,10 @@ vote, and masks its ballot for exactly this sum:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import hashlib
+import secrets
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -23,13 +26,14 @@ from hierfl.clients.device import TrainingDevice
 from hierfl.clients.round_keys import MaskingKeys
 from hierfl.clients.sum_history import MaskedSumHistory
 from hierfl.datastats.facts import Facts
+from hierfl.datastats.summed_classes import list_class_texts
 from hierfl.datastats.summed_facts import encode_statistics, strip_statistics
-from hierfl.errors import PayloadError, RunFailed
+from hierfl.errors import PayloadError, PeerRefused, RunFailed
 from hierfl.link import link_pb2 as pb
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.link.responder import VoteHandler
 from hierfl.protocol.vectors import FLOAT32_LE
-from hierfl.rounds.enrolment import encode_facts, enrol_with_facts
+from hierfl.rounds.enrolment import describe_incompatibility, encode_facts, enrol_with_facts
 from hierfl.secure import MIN_MASKED_BALLOTS, compute_min_ballots
 from hierfl.secure.keys import (
     bitmap_to_positions,
@@ -37,6 +41,7 @@ from hierfl.secure.keys import (
     join_with_lengths,
 )
 from hierfl.secure.masks import mask_ballot, to_fixed_point
+from hierfl.secure.set_union import encode_texts
 from hierfl.tls.identity import NodeIdentity
 from hierfl.tls.signing import NodeSigner
 
@@ -202,7 +207,7 @@ def enrol_masked(
     identity: NodeIdentity | None,
     remarks: Sequence[str] = (),
 ) -> Facts:
-    """Enrol a device with masked data statistics, and return the summary of all nodes' data.
+    """Enrol a device with masked classes and data statistics; return the summary of all data.
 
     Args:
         client: the connection to the device's edge.
@@ -215,14 +220,33 @@ def enrol_masked(
 
     Raises:
         HierflError: as `EnrolmentClient.enrol`.
+        PeerRefused: if the run has begun without one of the device's classes.
         RunFailed: if the edge asks for a sum that can reveal the device's statistics.
     """
     open_facts = strip_statistics(own_facts)
-    if not cluster:
-        return enrol_with_facts(client, open_facts, remarks)
-    signer = None if identity is None else NodeSigner(identity)
-    keys = MaskingKeys(name, edge, cluster, "", 0, signer)
+    if cluster:
+        signer = None if identity is None else NodeSigner(identity)
+        keys = MaskingKeys(name, edge, cluster, "", 0, signer)
+        answer = _make_statistics_masker(own_facts, name, keys)
+        reply = client.enrol(encode_facts(open_facts), keys.signed_key, answer, remarks)
+        merged = Facts.from_bytes(reply)
+    else:
+        merged = enrol_with_facts(client, open_facts, remarks)
+    # The edge does not know the device's classes, and so cannot make this check.
+    with_classes = replace(open_facts, labels=own_facts.labels, numbering=own_facts.numbering)
+    if difference := describe_incompatibility(name, with_classes.to_bytes(), merged):
+        client.sit_out("its classes are not those of the run; its log says more")
+        raise PeerRefused(difference, f"Begin a new run with start_from while {name} is on.")
+    return merged
+
+
+def _make_statistics_masker(
+    own_facts: Facts, name: str, keys: MaskingKeys
+) -> Callable[[pb.Sum], bytes]:
+    """Return the function that answers an edge's requests for sums during the enrolment."""
     requested_voters: list[bytes] = []
+    class_texts = list_class_texts(own_facts)
+    secret = secrets.token_bytes(32)
 
     def mask_statistics(asked: pb.Sum) -> bytes:
         """Return the masked statistics; b"" if the edge sent the key of a previous process.
@@ -235,15 +259,20 @@ def enrol_masked(
             or asked.voters != requested_voters[0]
         ):
             raise RunFailed(
-                f"{edge} asks for a sum that could reveal the data statistics of {name}",
+                f"{keys.edge} asks for a sum that could reveal the data statistics of {name}",
                 "The edge must wait for all devices that had enrolled. Start them again.",
             )
         keys.set_peer_keys(asked.voters, asked.keys)
         if not keys.has_keys_for(asked.voters):
             return b""
-        added, subtracted = keys.derive_mask_keys(asked.voters, 0, asked.id)
-        words = encode_statistics(own_facts, Facts.from_bytes(asked.facts))
+        # Masks and weights depend on the whole request. So no mask covers two different answers,
+        # and two sums never differ only in the weights of a device that has restarted.
+        subject = hashlib.sha256(asked.SerializeToString(deterministic=True)).digest()
+        added, subtracted = keys.derive_mask_keys(asked.voters, 0, subject)
+        if asked.class_part:
+            words = encode_texts(class_texts, asked.class_part, secret + subject)
+        else:
+            words = encode_statistics(own_facts, Facts.from_bytes(asked.facts))
         return mask_ballot([], words, 0, 0, added, subtracted)
 
-    reply = client.enrol(encode_facts(open_facts), keys.signed_key, mask_statistics, remarks)
-    return Facts.from_bytes(reply)
+    return mask_statistics

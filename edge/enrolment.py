@@ -179,7 +179,7 @@ def _enrol_at_parent(
     if not (config.is_masked and client.name in config.tree.clusters):
         cluster_facts = merge_facts(child_facts)
     elif config.failover is not None and len(child_facts) < MIN_MASKED_BALLOTS:
-        # Guests can still make up a cluster. The other edges' statistics scale the inputs.
+        # Guests can still make up a cluster. The other edges' classes and statistics serve.
         cluster_facts = merge_facts(child_facts).without_samples()
     else:
         devices = config.tree.clusters[client.name]

@@ -507,9 +507,7 @@ def merge_facts(facts: Mapping[str, Facts]) -> Facts:
             categories=_merge_categories(merged.categories, node_facts.categories),
             encoding=_merge_optional(merged.encoding, node_facts.encoding, _merge_encodings),
             labels=labels,
-            numbering=merge_numberings(
-                merged.numbering, node_facts.numbering, by_name=bool(merged.class_names)
-            ),
+            numbering=_merge_class_numberings(merged, node_facts),
             highest=_merge_optional(merged.highest, node_facts.highest, max),
             inputs=_merge_optional(merged.inputs, node_facts.inputs, FeatureMoments.__add__),
             targets=_merge_optional(merged.targets, node_facts.targets, FeatureMoments.__add__),
@@ -552,6 +550,13 @@ def _have_other_numbers(first: Facts, second: Facts) -> bool:
     if first.numbering.is_ignored or second.numbering.is_ignored:
         return False
     return not find_common_order(first.numbering.names, second.numbering.names)
+
+
+def _merge_class_numberings(first: Facts, second: Facts) -> ClassNumbering | None:
+    # With secure sums, the summary of an edge with too few devices has no classes.
+    if not (first.labels and second.labels):
+        return first.numbering or second.numbering
+    return merge_numberings(first.numbering, second.numbering, by_name=bool(first.class_names))
 
 
 def _merge_optional(first: Any, second: Any, merge_both: Any) -> Any:

@@ -1,6 +1,6 @@
 """Encodes data statistics (counts, means, variances) so that an edge learns only their sum.
 
-Each device openly sends the names of its columns and classes and the shape of its data, but no
+Each device openly sends the names of its columns and the shape of its data, but no class and no
 statistic. Statistics are fixed-point numbers, wide enough for the sums of squares of any features
 that occur. Time steps are a histogram that has the count and the sum of the steps in each bin.
 """
@@ -10,12 +10,14 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 
 import numpy as np
 
 from hierfl.datastats.facts import Facts, FeatureMoments, align_classes, merge_facts
 from hierfl.datastats.name_matching import normalize_class_name
 from hierfl.datastats.profile import MAX_STEP_RATIO, DataProfile, count_time_steps
+from hierfl.datastats.summed_classes import add_classes, list_class_texts, strip_classes
 from hierfl.numerics.wide_integers import (
     FRACTION_BITS,
     LimbArray,
@@ -30,13 +32,12 @@ TIME_STEP_BINS = range(-100, 140)
 
 
 def strip_statistics(facts: Facts) -> Facts:
-    """Return a data summary without statistics: all counts are 1, and all moments are 0."""
+    """Return a data summary without statistics and classes: counts are 1, and moments are 0."""
     return replace(
-        facts,
+        strip_classes(facts),
         examples=1,
         inputs=_make_zero_moments(facts.inputs),
         targets=_make_zero_moments(facts.targets),
-        counts=tuple(1 for _ in facts.counts),
         profile=facts.profile and DataProfile(),
     )
 
@@ -46,8 +47,9 @@ def encode_statistics(facts: Facts, cluster_facts: Facts) -> LimbArray:
 
     Args:
         facts: the summary of the device's data.
-        cluster_facts: the merged `strip_statistics` of all devices of the cluster, which defines
-            the order of columns and classes. Time steps are included if it has a profile.
+        cluster_facts: the merged `strip_statistics` of all devices of the cluster, after
+            `add_classes`. It defines the order of columns and classes. Time steps are included if
+            it has a profile.
     """
     aligned, _ = align_classes(facts.arranged(cluster_facts.columns), cluster_facts)
     numbers = [facts.examples << FRACTION_BITS]
@@ -102,6 +104,7 @@ def merge_as_secure_sum(facts: Mapping[str, Facts]) -> Facts:
     common = merge_facts(
         {name: strip_statistics(device_facts) for name, device_facts in facts.items()}
     )
+    common = add_classes(common, {*chain.from_iterable(map(list_class_texts, facts.values()))})
     total = np.zeros(1, np.uint64)
     for device_facts in facts.values():
         total = total + encode_statistics(device_facts, common)

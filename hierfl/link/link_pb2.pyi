@@ -58,16 +58,18 @@ class EnrolRequest(_message.Message):
     def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., facts: _Optional[bytes] = ..., progress: _Optional[_Iterable[bytes]] = ..., sits_out: _Optional[str] = ..., key: _Optional[_Union[SignedKey, _Mapping]] = ..., figures: _Optional[bytes] = ..., sum: _Optional[bytes] = ..., remarks: _Optional[_Iterable[str]] = ..., marks: _Optional[_Iterable[bytes]] = ..., class_shares: _Optional[bytes] = ...) -> None: ...
 
 class Sum(_message.Message):
-    __slots__ = ("id", "voters", "keys", "facts")
+    __slots__ = ("id", "voters", "keys", "facts", "class_part")
     ID_FIELD_NUMBER: _ClassVar[int]
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     FACTS_FIELD_NUMBER: _ClassVar[int]
+    CLASS_PART_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     voters: bytes
     keys: _containers.RepeatedCompositeFieldContainer[SignedKey]
     facts: bytes
-    def __init__(self, id: _Optional[bytes] = ..., voters: _Optional[bytes] = ..., keys: _Optional[_Iterable[_Union[SignedKey, _Mapping]]] = ..., facts: _Optional[bytes] = ...) -> None: ...
+    class_part: int
+    def __init__(self, id: _Optional[bytes] = ..., voters: _Optional[bytes] = ..., keys: _Optional[_Iterable[_Union[SignedKey, _Mapping]]] = ..., facts: _Optional[bytes] = ..., class_part: _Optional[int] = ...) -> None: ...
 
 class Waiting(_message.Message):
     __slots__ = ("hello", "rows", "nodes", "hangs_up")

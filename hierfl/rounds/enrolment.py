@@ -10,8 +10,9 @@ import json
 import logging
 import os
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import RunCheckpoints
@@ -25,6 +26,7 @@ from hierfl.datastats.facts import (
     make_conflict_error,
     merge_facts,
 )
+from hierfl.datastats.summed_classes import add_classes
 from hierfl.datastats.summed_facts import decode_statistics, encode_statistics
 from hierfl.errors import NodeSkipsRun, PayloadError, RunFailed
 from hierfl.link import link_pb2 as pb
@@ -36,7 +38,8 @@ from hierfl.membership.parent import ParentMembership, ParentPhase
 from hierfl.rounds.attendance import AttendancePolicy
 from hierfl.secure import MIN_MASKED_BALLOTS
 from hierfl.secure.keys import positions_to_bitmap
-from hierfl.secure.masks import MaskedSum
+from hierfl.secure.masks import MaskedSum, WordArray
+from hierfl.secure.set_union import TABLE_WORDS, collect_union
 from hierfl.units import join_names
 
 log = logging.getLogger(__name__)
@@ -207,52 +210,69 @@ class EnrolmentCollector:
 def sum_masked_statistics(
     enrolment: EnrolmentServer, cluster: Sequence[str], facts: Mapping[str, Facts], timeout: float
 ) -> Facts:
-    """Request the devices' masked data statistics, and return the summary of the whole cluster.
-
-    A device that restarts has a new key. All devices then mask their statistics again.
+    """Request the devices' masked classes and data statistics; return the cluster's summary.
 
     Args:
         enrolment: the server that receives the devices' requests.
         cluster: the names of all devices of the edge.
-        facts: the summaries of the enrolled devices by name, without statistics.
-        timeout: seconds to wait for the statistics.
+        facts: the summaries of the enrolled devices by name, without classes and statistics.
+        timeout: seconds to wait for each sum.
 
     Raises:
         RunFailed: if fewer than three devices have enrolled, or one does not reply in time.
+        FactsConflict: see `add_classes`.
     """
     if len(facts) < MIN_MASKED_BALLOTS:
         raise RunFailed(
             f"only {join_names(sorted(facts))} enrolled: with secure-sum, the data statistics of "
             f"at least {MIN_MASKED_BALLOTS} devices are added"
         )
-    merged = merge_facts(facts)
+    sum_words = partial(_sum_masked_words, enrolment, cluster, facts.keys(), timeout)
+    class_texts = collect_union(lambda part: sum_words(pb.Sum(class_part=part), TABLE_WORDS))
+    merged = add_classes(merge_facts(facts), class_texts)
+    total = sum_words(pb.Sum(facts=merged.to_bytes()), len(encode_statistics(merged, merged)))
+    enrolment.statistics_due_at = {}
+    summed = decode_statistics(merged, total, len(facts))
+    return replace(summed, profile=summed.profile or merged.profile)
+
+
+def _sum_masked_words(
+    enrolment: EnrolmentServer,
+    cluster: Sequence[str],
+    devices: Set[str],
+    timeout: float,
+    subject: pb.Sum,
+    words: int,
+) -> WordArray:
+    """Return the sum of the words with which some devices of a cluster answer `subject`.
+
+    A device that restarts has a new key. All devices then mask their words again.
+    """
     deadline = time.monotonic() + timeout
-    names = [name for name in cluster if name in facts]
+    names = [name for name in cluster if name in devices]
     enrolment.statistics_due_at = dict.fromkeys(names, time.time() + timeout)
     voters = positions_to_bitmap([cluster.index(name) for name in names])
     sum_request = pb.Sum()
     while True:
         seconds = max(0.0, deadline - time.monotonic())
-        if not enrolment.wait_until(lambda there: there.keys() >= facts.keys(), seconds):
-            missing = sorted(facts.keys() - enrolment.get_summaries().keys())
+        if not enrolment.wait_until(lambda there: there.keys() >= devices, seconds):
+            missing = sorted(devices - enrolment.get_summaries().keys())
             raise RunFailed(f"{join_names(missing)} did not send their data statistics")
         requests = enrolment.get_requests()
         # A request can have been withdrawn since the wait ended.
-        if not requests.keys() >= facts.keys():
+        if not requests.keys() >= devices:
             continue
         # The masks cancel only if all devices have answered the same request.
         if sum_request.id and all(requests[name].sum == sum_request.id for name in names):
             break
         keys = [requests[name].key for name in names]
-        form = merged.to_bytes()
-        sum_request = pb.Sum(id=os.urandom(16), voters=voters, keys=keys, facts=form)
+        sum_request = pb.Sum(id=os.urandom(16), voters=voters, keys=keys)
+        sum_request.MergeFrom(subject)
         enrolment.request_masked_statistics(names, sum_request)
-    enrolment.statistics_due_at = {}
-    total = MaskedSum(0, 0, len(encode_statistics(merged, merged)))
+    total = MaskedSum(0, 0, words)
     for name in names:
         total.add(requests[name].figures)
-    summed = decode_statistics(merged, total.get_sums()[1], len(names))
-    return replace(summed, profile=summed.profile or merged.profile)
+    return total.get_sums()[1]
 
 
 def publish_facts(enrolment: EnrolmentServer, merged: Facts) -> None:

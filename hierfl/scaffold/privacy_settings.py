@@ -149,10 +149,10 @@ def describe_disclosures(data: DetectedData | str, topology: Mapping[str, Any]) 
             )
     if topology["task"] == "classification":
         place = f" in `{csv.target[0]}`" if csv and csv.target else ""
-        lines.append(
-            f"the names of the classes{place} are disclosed to all nodes, and an edge learns which "
-            "of them each device has"
-        )
+        line = f"the names of the classes{place} are disclosed to all nodes"
+        if topology["privacy"]["kind"] != "secure-sum":
+            line += ", and an edge learns which of them each device has"
+        lines.append(line)
     if "epsilon" in topology["privacy"]:
         lines.append(describe_protected_unit(section))
     return lines

@@ -356,6 +356,30 @@ def test_a_parent_gets_only_the_sum_of_the_devices_statistics(pool: ThreadPoolEx
     assert own.inputs.mean == pytest.approx(merge_facts(FACTS).mean)
 
 
+def test_a_parent_gets_only_the_union_of_the_devices_classes(pool: ThreadPoolExecutor) -> None:
+    with parent() as server:
+        waiting = start_masked(pool, server, *NAMES)
+        heard = EnrolmentCollector(server, NAMES).collect_facts(ALL)
+        publish_facts(server, sum_masked_statistics(server, NAMES, heard, LIMIT_S))
+        assert {future.result(LIMIT_S).labels for future in waiting} == {("broken", "off", "on")}
+    assert len({child_facts.to_bytes() for child_facts in heard.values()}) == 1
+
+
+@pytest.mark.parametrize("cluster", [NAMES, ()], ids=["at its edge", "as a guest"])
+def test_a_late_masked_device_finds_out_itself_that_its_class_is_new(cluster: list[str]) -> None:
+    with parent() as server:
+        publish_facts(server, FACTS["pi-1"])
+
+        def enrol_late(name: str) -> Facts:
+            asking = client(server.listener.address, name)
+            return enrol_masked(asking, FACTS[name], name, "edge", cluster, None)
+
+        assert enrol_late("pi-2") == FACTS["pi-1"]
+        with pytest.raises(PeerRefused, match="the class 'broken'"):
+            enrol_late("pi-3")
+        assert "broken" not in server.get_refusals()["pi-3"][1]
+
+
 def test_a_device_that_starts_again_meanwhile_changes_nothing(pool: ThreadPoolExecutor) -> None:
     with parent() as server:
         first = start_masked(pool, server, *NAMES)

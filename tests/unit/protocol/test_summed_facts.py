@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 import pytest
 
-from hierfl.datastats.facts import Facts, FeatureMoments, merge_facts
+from hierfl.datastats.class_numbering import ClassNumbering
+from hierfl.datastats.facts import Facts, FactsConflict, FeatureMoments, merge_facts
 from hierfl.datastats.summed_facts import merge_as_secure_sum, strip_statistics
 
 
@@ -49,7 +52,44 @@ def test_a_cluster_has_the_moments_and_counts_of_its_devices(scale: float) -> No
     assert {**vars(found), **plain} == {**vars(expected), **plain}
 
 
-def test_a_devices_summary_reveals_none_of_its_statistics() -> None:
-    small, large = (held(rows, 1.0, ("x", "y"), "off", "on") for rows in (5, 60))
+def test_a_devices_summary_reveals_none_of_its_statistics_and_classes() -> None:
+    small = held(5, 1.0, ("x", "y"), "off")
+    large = held(60, 1.0, ("x", "y"), "broken", "on")
     assert strip_statistics(small) == strip_statistics(large)
     assert b"3." not in strip_statistics(small).to_bytes()
+
+
+NUMBERING = ClassNumbering(("walk", "run", "sit"), is_inferred=True)
+OTHER_NUMBERING = ClassNumbering(("sit", "lie"), is_inferred=True)
+
+
+@pytest.mark.parametrize(
+    "devices",
+    [
+        [Facts(1, labels=(0, 10)), Facts(1, labels=(2,)), Facts(1, labels=(2, 10))],
+        [Facts(1, labels=("1", "2")), Facts(1, labels=("1", "a=b:c")), Facts(1, labels=("ü",))],
+        [Facts(1, labels=("true",)), Facts(1, labels=("FALSE", "TRUE")), Facts(1, labels=("",))],
+        [Facts(1, labels=(0,), numbering=NUMBERING), Facts(1, labels=(2,), numbering=NUMBERING)],
+        [Facts(1, labels=(0,), numbering=NUMBERING), Facts(1, labels=(1,))],
+        [
+            Facts(1, labels=(0, 1), numbering=NUMBERING),
+            Facts(1, labels=(1,), numbering=OTHER_NUMBERING),
+        ],
+    ],
+)
+def test_a_secure_sum_merges_classes_as_an_open_one(devices: list[Facts]) -> None:
+    by_name = dict(zip("abc", devices, strict=False))
+    found = merge_as_secure_sum(by_name)
+    expected = merge_facts(by_name)
+    assert (found.labels, found.numbering) == (expected.labels, expected.numbering)
+
+
+@pytest.mark.parametrize("other", [(0, 1), ("0", "1")])
+def test_a_secure_sum_does_not_mix_words_with_numbers(other: tuple[Any, ...]) -> None:
+    with pytest.raises(FactsConflict, match="classes have names like"):
+        merge_as_secure_sum({"a": Facts(1, labels=("bad", "ok")), "b": Facts(1, labels=other)})
+
+
+def test_an_edge_without_classes_leaves_the_others_numbering() -> None:
+    summed = Facts(1, labels=("run", "walk"), numbering=NUMBERING)
+    assert merge_facts({"a": summed, "b": strip_statistics(summed)}).numbering == NUMBERING
