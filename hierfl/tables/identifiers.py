@@ -14,9 +14,11 @@ import numpy as np
 
 from hierfl.numerics.buffers import Array
 from hierfl.tables.cells import parse_number
+from hierfl.tables.common_names import begins_with_name
 
 FREE_TEXT = "free text"
 UNIQUE_TEXTS = "another text in nearly each row"
+PEOPLE = "names or numbers of people"
 
 MIN_NAMES = 5
 """Fewer different words do not show by their form alone that they are names or notes."""
@@ -28,29 +30,28 @@ called. Fewer are often kinds or zones."""
 MIN_ROWS_OF_KIND = 10
 """Fewer than `MIN_CODES` words that typically fill so many rows are kinds, whatever their form."""
 
+COMMON_NAME_SHARE = 0.25
+"""This share of a column's words with a frequent name shows that the others are names, too."""
+
 MIN_UNIQUE_WORDS = 11
 """In a smaller table, each row can have a category of its own."""
 
 MAX_HEADER_CHARS = 40
 """Only so much of a column's name is matched, which bounds the time of the patterns."""
 
-_QUALIFIERS = "first|last|full|given|family|middle|name|id|no|nr|num|number|code|key|s"
-_NAMES = "(sur|nick|user|first|last|full|fore|vor|nach)name|nom|prénom|nombre|apellido|cognome"
-_PEOPLE = f"patient|person|participant|volunteer|{_NAMES}"
-_ROLES = (
-    "subject|user|customer|client|employee|student|member|owner|doctor|physician|nurse|operator"
-    "|driver|author|resident|occupant|manager"
-)
-_RECORDS = (
-    "account|household|(e ?)?mail|(tele)?phone|mobile|address|street|ssn|mrn|iban|passport|record"
-)
-_NAME_HEADER_PATTERN = re.compile(rf"(({_QUALIFIERS}) )*({_NAMES}|name) ?({_QUALIFIERS}| )*")
-_PERSON_HEADER_PATTERN = re.compile(rf"(.* )?({_PEOPLE}|{_ROLES}) ?({_QUALIFIERS}|label| )*")
-"""Matches the names of columns whose last word, apart from qualifiers, is a person."""
+_PERSONS = "patient|person|participant|volunteer|employee|student|resident|occupant|doctor|nurse"
+_KEYS = "name|id|no|nr|num|number|code"
+_PERSON_HEADER_PATTERN = re.compile(rf"(.* )?({_PERSONS})( label)?")
 
-_ROLE_HEADER_PATTERN = re.compile(
-    rf"((({_QUALIFIERS}) )*({_PEOPLE}|{_ROLES}|{_RECORDS}) ?)+({_QUALIFIERS}| )*"
+_PERSONAL_COLUMNS = (
+    (rf"(.* )?({_PERSONS}|subject|user|customer|member|account) ?({_KEYS})", ".", PEOPLE),
+    (r"(.* )?((sur|nick|first|last|full|given|family|vor|nach) ?name|mrn|ssn|iban)", ".", PEOPLE),
+    (_PERSON_HEADER_PATTERN.pattern, r"^[^\W\d]+\W?\d+$", PEOPLE),
+    (rf"(.* )?((tele)?phone|mobile|passport)( ({_KEYS}))?", r"(\d\W?\W?){7}", PEOPLE),
+    (r"(.* )?(address|street)", r"\d\w? [^\W\d]{3}|[^\W\d]{3}\.? \d", "addresses"),
 )
+"""A pattern of a header, a pattern of most words, and what a column has if both match."""
+
 _NOTE_HEADER_PATTERN = re.compile(r"(.* )?(note|comment|remark)s?")
 _KIND_HEADER_PATTERN = re.compile(
     r"\b(\w*type|kind|class|category|label|target|group|mode|state|status|activity|gesture|fault"
@@ -58,7 +59,7 @@ _KIND_HEADER_PATTERN = re.compile(
     r"|product|item|model|brand|version|firmware|department|job|occupation|education|city|town"
     r"|country|county|region|district|zone|site|station|location|room|origin|destination|zip"
     r"|postcode|device|sensor|node|machine|engine|unit|meter|pump|hour|day|week|month)s?"
-    rf"( ({_QUALIFIERS}|description))*$"
+    rf"( ({_KEYS}|description))*$"
 )
 """Matches the names of columns whose last word is a kind, a place, a machine or a time."""
 
@@ -106,15 +107,27 @@ def describe_identifying_words(
     words = [word for word in counts if word.casefold() not in _ANSWERS]
     if any(map(_EMAIL_PATTERN.search, words)):
         return "e-mail addresses"
-    are_kinds = 0 < len(counts) < MIN_CODES and median(counts.values()) >= MIN_ROWS_OF_KIND
-    if _names_people(header, words, are_kinds):
-        return "names or numbers of people"
+    for header_pattern, word_pattern, content in _PERSONAL_COLUMNS:
+        is_named = re.fullmatch(header_pattern, header)
+        if is_named and _holds_for_most(re.compile(word_pattern).search, words):
+            return content
     if _are_notes(header, counts):
         return FREE_TEXT
     words = [word for word in words if parse_number(word) is None]
     if len(words) >= MIN_UNIQUE_WORDS and len(words) > 0.9 * sum(counts.values()):
         return UNIQUE_TEXTS
-    if is_target or are_kinds or _KIND_HEADER_PATTERN.search(header):
+    are_kinds = 0 < len(counts) < MIN_CODES and median(counts.values()) >= MIN_ROWS_OF_KIND
+    is_person = bool(_PERSON_HEADER_PATTERN.fullmatch(header))
+    if is_person or header == "name":
+        # A patient can have a few states, and some sensors or activities have names, too.
+        are_many = len(words) >= MIN_NAMES and (is_person or not are_kinds)
+        if are_many or _holds_for_most(_is_full_name, words) or _have_common_names(words):
+            return PEOPLE
+    if is_target or _KIND_HEADER_PATTERN.search(header):
+        return ""
+    if _have_common_names(words):
+        return PEOPLE
+    if are_kinds:
         return ""
     if len(words) >= MIN_NAMES and _holds_for_most(_is_full_name, words, 0.75):
         return "texts like names of people"
@@ -125,32 +138,10 @@ def describe_identifying_words(
     return ""
 
 
-def _names_people(header: str, words: Collection[str], are_kinds: bool) -> bool:
-    """Return whether a column is called like a person, and its words can be names or numbers."""
-    are_many = len(words) > 3
-    if header == "name":  # a few activities have names, too
-        are_many = len(words) >= MIN_NAMES and not are_kinds
-    may_be_names = are_many or _holds_for_most(_is_name, words)
-    if may_be_names and _NAME_HEADER_PATTERN.fullmatch(header):
-        return True
-    ends_in_identifier = re.search(r"(name|id|no|nr|num|number)$", header)
-    if _PERSON_HEADER_PATTERN.fullmatch(header):
-        if ends_in_identifier or _holds_for_most(_is_full_name, words):
-            return bool(words)
-        # `customer` can have a few kinds, such as New and Returning, and `patient` two states.
-        names = [word for word in words if parse_number(word) is None]
-        if len(names) >= MIN_NAMES:
-            return True
-        are_no_states = are_many or (len(words) != 2 and _holds_for_most(_is_name, words))
-        if are_no_states and re.fullmatch(_PEOPLE, header):
-            return True
-    if not _ROLE_HEADER_PATTERN.fullmatch(header):
-        return False
-    if ends_in_identifier:
-        return bool(words)
-    return _holds_for_most(
-        lambda word: _is_full_name(word) or re.search(r"\D\d|\d\D|\d{4}", word), words
-    )
+def _have_common_names(words: Collection[str]) -> bool:
+    """Return whether enough words begin with a frequent name; one among others can be a brand."""
+    names = sum(map(begins_with_name, words))
+    return names > 0 and names >= max(min(2, len(words)), COMMON_NAME_SHARE * len(words))
 
 
 def _are_notes(header: str, counts: Mapping[str, int]) -> bool:
@@ -159,10 +150,6 @@ def _are_notes(header: str, counts: Mapping[str, int]) -> bool:
         return any(len(word.split()) > 2 for word in counts)
     sentences = sum(count == 1 and len(word.split()) > 3 for word, count in counts.items())
     return sentences >= MIN_NAMES and 2 * sentences > len(counts)
-
-
-def _is_name(word: str) -> bool:
-    return not re.search(r"\d", word) and (word.istitle() or " " in word)
 
 
 def _is_full_name(word: str) -> bool:

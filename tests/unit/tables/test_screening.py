@@ -310,6 +310,23 @@ FAILURES = ["No Failure", "Power Failure", "Tool Wear", "Inner Race", "Outer Rac
         ("hour", [f"h{hour:02}" for hour in range(24)], False),
         ("week", [f"W{week:02}" for week in range(1, 53)], False),
         ("occupants n_persons", [*"012345"], False),
+        ("driver operator client", ["L298N", "DRV8825", "TB6612", "A4988", "BTS7960"], False),
+        ("mobile phone", ["3G", "4G", "5G", "iPhone 12"], False),
+        ("name", ["Temperature", "Humidity", "Pressure", "Light", "Noise"], False),
+        ("name", ["Temperature"], False),
+        ("subject customer", ["Math", "Physics", "Art", "History", "Music"], False),
+        ("customer operator", ["Small Business", "Home Office"], False),
+        ("address", ["0x76", "0x77", "192.168.0.17"], False),
+        ("tractor", ["John Deere", "New Holland", "Fendt"], False),
+        ("home", ["San Jose", "San Antonio", "St Paul", "Victoria"], False),
+        ("who col3 Bewohner driver", FULL_NAMES, True),
+        ("who", FIRST_NAMES, True),
+        ("who", ["Lindqvist, Ana"], True),
+        ("seen_by", ["Dr. Okonkwo", "Dr. Quispe"], True),
+        ("name patient", ["Xiadani Quispe", "Tendai Moyo"], True),
+        ("patient patient_no SubjectID", ["P1", "P2", "P3"], True),
+        ("phone mobile_number", ["+49 170 5550101", "(202) 555-0102"], True),
+        ("address home_address", ["12 Main Street", "Ringweg 4"], True),
         ("machine_operator device_owner room_occupant unit_nurse", FULL_NAMES, True),
         ("site_manager patient_label resident_name", FULL_NAMES[:4], True),
         ("resident_name nurse subject user name", FIRST_NAMES, True),
@@ -317,6 +334,15 @@ FAILURES = ["No Failure", "Power Failure", "Tool Wear", "Inner Race", "Outer Rac
         ("patient", ["Ana"], True),
     ],
 )
-def test_the_last_word_of_a_header_decides_about_frequent_words(columns, words, identify):
+def test_frequent_words_identify_only_if_they_fit_people(columns, words, identify):
     for column in columns.split():
         assert bool(describe_identifying_words(column, dict.fromkeys(words, 50))) == identify
+
+
+@pytest.mark.parametrize("visits", [1, 3, 8])
+@pytest.mark.parametrize(
+    ("column", "form"), [("name", "Qu{}"), ("col3", "Xo Qu{}"), ("col3", "MRN-00{1:04}")]
+)
+def test_patients_with_rare_names_and_several_visits_are_found(visits, column, form):
+    words = [form.replace("{}", "{0}").format("e" * number, number) for number in range(12)]
+    assert describe_identifying_words(column, dict.fromkeys(words, visits))
