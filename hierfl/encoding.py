@@ -25,6 +25,9 @@ _LATIN_CODE_PAGES = ("cp1252", "cp1250", "cp1254")
 _START_BYTES = 4
 """The bytes of the longest byte order mark, and of one character in UTF-32."""
 
+_DECIDING_BYTES = 4096
+"""Whole lines show whether a text is UTF-8; so do this many bytes from its first accent on."""
+
 _UNDECODED = "[\udc80-\udcff]"
 
 _LATIN_BYTES_PATTERN = re.compile(
@@ -107,6 +110,44 @@ class DetectingDecoder(codecs.IncrementalDecoder):
         decoded = _LATIN_BYTES_PATTERN.sub(lambda found: _decode_latin_bytes(found[0]), text)
         self.has_windows_text |= decoded != text
         return decoded
+
+
+class CodePageDecoder(codecs.IncrementalDecoder):
+    """Decodes a text in a code page such as cp1250 or gbk, unless its bytes show it to be Unicode.
+
+    The first piece with other bytes than ASCII decides.
+    """
+
+    def __init__(self, code_page: str) -> None:
+        super().__init__()
+        self._code_page = code_page
+        self._decoder = codecs.getincrementaldecoder(code_page)("replace")
+        self._is_decided = False
+        self._held = b""
+
+    def decode(self, piece: bytes, final: bool = False) -> str:  # type: ignore[override]
+        """Return the text that the next bytes complete; `final` says that no more follow."""
+        piece = self._held + piece
+        self._held = b""
+        if not (self._is_decided or piece.isascii()):
+            # A piece can end within its first character that is not ASCII.
+            is_long = not piece[:-_DECIDING_BYTES].isascii()
+            if not (final or is_long or piece.endswith((b"\n", b"\r"))):
+                self._held = piece
+                return ""
+            if self._is_unicode(piece, final):
+                self._decoder = DetectingDecoder()
+            self._is_decided = True
+        return self._decoder.decode(piece, final)
+
+    def _is_unicode(self, piece: bytes, final: bool) -> bool:
+        try:
+            text = codecs.getincrementaldecoder("utf-8")().decode(piece, final)
+        except UnicodeDecodeError:
+            return piece.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        # A Chinese sign in GBK can be a character of two bytes in UTF-8, but hardly a longer one.
+        has_single_bytes = len(piece.decode(self._code_page, "replace")) == len(piece)
+        return has_single_bytes or max(text) >= "\u0800"
 
 
 def format_path(path: str | os.PathLike[str]) -> str:

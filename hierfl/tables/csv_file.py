@@ -694,7 +694,9 @@ class CsvFile:
             )
             raise UnreadableTableError(
                 f"{self}: it is not UTF-8 text in line {line}",
-                f"Save it as CSV in UTF-8, or set {CSV_KEY}.encoding, such as cp1252 for Windows.",
+                "Save it as CSV in UTF-8, or convert it: iconv -f cp1252 -t utf-8 FILE > NEW_FILE\n"
+                f"A topology can instead set {CSV_KEY}.encoding, such as cp1252 for Windows;\n"
+                "`init` has no topology yet, and `predict` has only the key of its model's run.",
             )
 
     def _is_truncated_line(self, line: str, line_number: int, min_rows: int) -> bool:

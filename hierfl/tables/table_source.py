@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import IO, Any, TextIO, cast
 
 from hierfl.config.data_section import Csv
-from hierfl.encoding import UTF_8, DetectingDecoder
+from hierfl.encoding import UTF_8, CodePageDecoder, DetectingDecoder
 from hierfl.errors import DataError
 from hierfl.limits import MAX_GZIP_RATIO, MIN_LIMITED_GZIP_BYTES
 from hierfl.quoting import escape_unprintable
@@ -106,6 +106,9 @@ class TableDecoder:
             self._decoder = codecs.getincrementaldecoder(UTF_8)("surrogateescape")
         elif self._encoding is not None:
             self._decoder = codecs.getincrementaldecoder(self._encoding)("replace")
+            # A stored model may have learnt the words of UTF-8 files as the code page reads them.
+            if settings.is_screened and not codecs.lookup(self._encoding).name.startswith("utf"):
+                self._decoder = CodePageDecoder(self._encoding)
 
     def decode(self, data: bytes, final: bool = False) -> str:
         """Return the text that the next bytes complete; `final` says that no more follow.

@@ -3,7 +3,7 @@
 import pytest
 
 from hierfl.config.data_section import Csv
-from hierfl.encoding import DetectingDecoder
+from hierfl.encoding import CodePageDecoder, DetectingDecoder
 from hierfl.errors import DataError
 from hierfl.learning.data.readers.csv_table import read_csv
 
@@ -75,3 +75,21 @@ def test_a_key_that_does_not_fit_the_file_is_named(tmp_path):
     with pytest.raises(DataError, match="it is not utf-16 text") as error:
         read_words(tmp_path, b"x,word\n1,dry\n", encoding="utf-16")
     assert "csv.encoding" in error.value.hint
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", None])
+@pytest.mark.parametrize(
+    ("word", "key"), [("błąd", "cp1250"), ("süß", "cp1252"), ("温度", "cp932"), ("状态", "gbk")]
+)
+def test_a_code_page_applies_only_to_files_that_are_not_unicode(tmp_path, word, key, encoding):
+    text = "x,word\n" + "1.5,dry\n" * 9000 + f"2,{word}\n"
+    data = text.encode(encoding or key)
+    assert read_words(tmp_path, data, encoding=key) == {word, "dry"}
+    decoder = CodePageDecoder(key)
+    pieces = [decoder.decode(bytes([byte])) for byte in text[-30:].encode(encoding or key)]
+    assert "".join(pieces) + decoder.decode(b"", final=True) == text[-30:]
+
+
+def test_a_stored_model_keeps_the_words_that_it_has_learnt(tmp_path):
+    data = "x,word\n1,süß\n".encode()
+    assert read_words(tmp_path, data, encoding="cp1252", screening="none") == {"sÃ¼ÃŸ"}
