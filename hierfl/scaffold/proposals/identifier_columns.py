@@ -98,8 +98,18 @@ def set_identifiers_aside(proposal: ReaderProposal, tables: Sequence[CsvFile]) -
             name, tables
         )
         if name != proposal.target and identifies and _groups_rows(name, tables):
-            return replace(proposal, settings={**proposal.settings, "series": [name]})
+            return set_series(proposal, name)
     return proposal
+
+
+def set_series(proposal: ReaderProposal, name: str) -> ReaderProposal:
+    """Set the key `series` to a column, and explain it in the topology."""
+    note = (
+        f"`series` keeps the rows with the same `{name}` together, so that a model is not scored "
+        "on one that it has learnt. The values of that column stay on the device."
+    )
+    settings = {**proposal.settings, "series": [name]}
+    return replace(proposal, settings=settings, notes=[*proposal.notes, note])
 
 
 def is_identifier(name: str, tables: Sequence[CsvFile]) -> bool:

@@ -20,6 +20,7 @@ from hierfl.errors import DataError
 from hierfl.learning.data.readers.base import ReaderProposal
 from hierfl.numerics.buffers import Array
 from hierfl.scaffold.proposals.column_roles import ROW_NUMBER_REASON
+from hierfl.scaffold.proposals.identifier_columns import set_series
 from hierfl.scaffold.proposals.row_order import (
     ColumnValues,
     counts_down,
@@ -56,7 +57,7 @@ def propose_series(proposal: ReaderProposal, tables: Sequence[CsvFile]) -> Reade
     inputs = [name for name in columns.features if name != proposal.target]
     for name in filter(_MACHINE_PATTERN.fullmatch, inputs):
         if len(inputs) > 1 and _numbers_series(name, tables):
-            return _set_series(proposal, name)
+            return _move_input_to_series(proposal, name)
     return proposal
 
 
@@ -81,7 +82,7 @@ def propose_trend_windows(proposal: ReaderProposal, tables: Sequence[CsvFile]) -
         column = None if column else _find_countdown_series(probes, target)
         if column is None:
             return _restore_inputs(proposal, ages)
-        proposal = _set_series(proposal, column)
+        proposal = _move_input_to_series(proposal, column)
         series = _split_into_series(probes, column)
     # Counting on from one machine to the next makes no age. Nor does the counter of a single
     # machine, which gives its remaining life away.
@@ -101,13 +102,10 @@ def propose_trend_windows(proposal: ReaderProposal, tables: Sequence[CsvFile]) -
     )
 
 
-def _set_series(proposal: ReaderProposal, name: str) -> ReaderProposal:
+def _move_input_to_series(proposal: ReaderProposal, name: str) -> ReaderProposal:
     assert proposal.columns is not None
-    return replace(
-        proposal,
-        settings={**proposal.settings, "series": [name]},
-        columns=proposal.columns.exclude({name: SERIES_REASON}),
-    )
+    columns = proposal.columns.exclude({name: SERIES_REASON})
+    return set_series(replace(proposal, columns=columns), name)
 
 
 def _restore_inputs(proposal: ReaderProposal, names: Sequence[str]) -> ReaderProposal:

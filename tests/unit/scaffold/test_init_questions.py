@@ -284,11 +284,13 @@ def test_the_number_of_a_machine_with_many_rows_names_the_series(init, rows_per_
         ("machine", "M-{:02}"),
     ],
 )
-def test_an_identifier_is_neither_input_nor_label(init, name, form, rows):
+def test_an_identifier_is_neither_input_nor_label(init, tmp_path, name, form, rows):
     columns = {"result": lambda i: "pq"[i % 2], name: lambda i: form.format(1000 + i // rows)}
     options = get_options(init({"visits.csv": make_table(**columns)})[1])
     assert options["features"] == ["x", "z"]
     assert (options["target"], options["series"]) == ("result", [name])
+    (topology,) = tmp_path.rglob("topology.yaml")
+    assert f"# `series` keeps the rows with the same `{name}`" in topology.read_text()
 
 
 @pytest.mark.parametrize(
