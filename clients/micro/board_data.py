@@ -136,6 +136,9 @@ def _summarize_in_blocks(
     stride = config.data.stride or 1
     # As on other devices, a reconstruction learns no made-up values.
     flags = 0 if config.task == "reconstruction" else choose_missing_flags(config)
+    csv = config.data.dataset.csv
+    if csv is not None and csv.is_screened and not csv.real_values:
+        flags |= MissingFlags.BLANKS_CODES
     body = _SUMMARIZE_HEADER.pack(tag, features, has_classes, flags, window, stride)
     reply = request(MessageKind.SUMMARIZE, body + struct.pack(f"<{len(positions)}H", *positions))
 

@@ -78,7 +78,7 @@ def compute_library_sizes(
         4 * outputs * (outputs if labels else 7),
         2 * alarm + 4 * MAX_HIGHEST_SCORES if alarm else 0,
     )
-    summarizing = max(summary + 6 * values + window * len(features), 9 * MAX_RANGES)
+    summarizing = max(summary + 7 * values + window * len(features), 9 * MAX_RANGES)
     run = samples + max(summarizing, trainer + largest_request)
     return LibrarySizes(
         buffer=predictor + run,

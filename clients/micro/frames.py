@@ -46,10 +46,14 @@ class MessageKind(IntEnum):
 
 
 class MissingFlags(IntFlag):
-    """What a board does about a missing feature; without a flag, it leaves the row out."""
+    """What a board does about a missing feature; without a flag, it leaves the row out.
+
+    With `BLANKS_CODES`, a code such as -999 in a row that is to be learnt is missing, too.
+    """
 
     REPEATS_LAST = 1
     KEEPS_MISSING = 2
+    BLANKS_CODES = 4
 
 
 class BaseSource(IntEnum):

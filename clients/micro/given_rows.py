@@ -11,9 +11,9 @@ import numpy as np
 from hierfl.clients.micro.client_modules import import_client_module
 from hierfl.config import Config
 from hierfl.datastats.name_matching import ABSENT_COLUMN, match_column_names
-from hierfl.errors import ConfigError, DataError
+from hierfl.errors import ConfigError, DataError, RefusedDataError
 from hierfl.numerics.buffers import Array
-from hierfl.tables.fault_codes import MISSING_CODES
+from hierfl.tables.fault_codes import MISSING_CODES, find_doubtful_code
 from hierfl.tables.total_rows import TotalRowFinder
 
 CONVERTED_FILE = "hierfl-rows.csv"
@@ -40,7 +40,7 @@ def write_given_rows(config: Config, name: str, folder: Path) -> None:
 
     Raises:
         ConfigError: if that folder is `data.root`.
-        DataError: if the topology has keys that need the reader, and this cannot read the files.
+        DataError: if the reader refuses the files, or cannot read files for which it is needed.
     """
     root = config.data_root(name) or Path()
     files = list_csv_files(root)
@@ -66,8 +66,8 @@ def _convert_rows(config: Config, name: str) -> str | None:
 
     try:
         return convert_to_plain_rows(config, name)
-    except DataError:
-        if _has_reader_keys(config):
+    except DataError as error:
+        if _has_reader_keys(config) or isinstance(error, RefusedDataError):
             raise
         return None
 
@@ -113,6 +113,8 @@ def _is_plain(config: Config, file: Path) -> bool:
 
 
 def _has_totals_or_codes(rows: Array, text: list[str]) -> bool:
-    """Return whether rows [n, f] have numbers that the reader leaves out, and a board would not."""
-    has_total = TotalRowFinder(rows.shape[1]).find_totals(rows, np.arange(len(rows)), text, 0).any()
-    return bool(has_total or np.isin(rows, MISSING_CODES).any())
+    """Return whether rows [n, f] have numbers that the reader leaves out, or asks about."""
+    finder = TotalRowFinder(rows.shape[1])
+    has_total = finder.find_totals(rows, np.arange(len(rows)), text, 0).any()
+    has_doubts = finder.find_doubtful_cell() is not None or any(map(find_doubtful_code, rows.T))
+    return bool(has_total or has_doubts or np.isin(rows, MISSING_CODES).any())

@@ -51,7 +51,7 @@ enum {
 };
 
 /* The flags that say what becomes of a missing feature. */
-enum { HIERFL_REPEATS_LAST = 1, HIERFL_KEEPS_MISSING = 2 };
+enum { HIERFL_REPEATS_LAST = 1, HIERFL_KEEPS_MISSING = 2, HIERFL_BLANKS_CODES = 4 };
 
 /* The two sides of a split. */
 enum { HIERFL_TRAINING = 0, HIERFL_HELD_OUT = 1 };

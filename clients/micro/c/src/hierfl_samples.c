@@ -38,6 +38,7 @@ typedef struct {
     uint32_t next_number;
     float *cells;       /* the owner's row */
     float *row;         /* its features and targets */
+    float *lowest;      /* for each of these, the lowest of 0 and its readings so far */
     float *last_known;  /* for each feature */
     float *windows;     /* for each feature, its values in the last rows, the oldest first */
     uint32_t stretch;   /* the number of rows since a window could begin */
@@ -127,6 +128,22 @@ static const char *get_label(summary_job *job, const hierfl_row *row) {
     return job->numeric_label;
 }
 
+/* Return a feature or target of the owner's row; NaN for a code far below its earlier readings. */
+static float read_number(summary_job *job, size_t i) {
+    static const float codes[] = {-999,     -999.25f,  -999.9f, -999.99f, -9999,
+                                  -9999.9f, -9999.99f, -99999,  -999999};
+    float value = job->positions[i] == HIERFL_ABSENT ? NAN : job->cells[job->positions[i]];
+    if (job->missing & HIERFL_BLANKS_CODES && hierfl_is_finite(value) && value < job->lowest[i]) {
+        for (size_t code = 0; code < sizeof codes / sizeof *codes; code++) {
+            if (value == codes[code] && value < 4 * job->lowest[i]) {
+                return NAN;
+            }
+        }
+        job->lowest[i] = value;
+    }
+    return value;
+}
+
 static bool parse_targets(hierfl_board *board, hierfl_row *row) {
     summary_job *job = (summary_job *)board->job;
     if (row->is_damaged) {
@@ -146,7 +163,7 @@ static bool parse_targets(hierfl_board *board, hierfl_row *row) {
         return true;
     }
     for (size_t i = job->feature_count; i < job->column_count; i++) {
-        job->row[i] = job->cells[job->positions[i]];
+        job->row[i] = read_number(job, i);
         if (!hierfl_is_finite(job->row[i])) {
             return leave_out(board, row, " has no finite number for ", job->positions[i]);
         }
@@ -158,7 +175,7 @@ static bool parse_features(hierfl_board *board, const hierfl_row *row) {
     summary_job *job = (summary_job *)board->job;
     const uint16_t *lacking = NULL;
     for (size_t i = 0; i < job->feature_count; i++) {
-        float value = job->positions[i] == HIERFL_ABSENT ? NAN : job->cells[job->positions[i]];
+        float value = read_number(job, i);
         if (!hierfl_is_finite(value)) {
             value = job->last_known[i];
         } else if (job->missing & HIERFL_REPEATS_LAST) {
@@ -395,6 +412,7 @@ hierfl_status hierfl_summarize(hierfl_board *board) {
     board->samples->values = hierfl_allocate_floats(board, width);
     job->cells = hierfl_allocate_request_floats(board, board->settings.column_count);
     job->row = hierfl_allocate_request_floats(board, job->column_count);
+    job->lowest = hierfl_allocate_request_floats(board, job->column_count);
     job->last_known = hierfl_allocate_request_floats(board, job->feature_count);
     job->windows = hierfl_allocate_request_floats(board, (uint32_t)windowed * job->window);
     job->last_values = hierfl_allocate_request_floats(board, width);

@@ -39,7 +39,7 @@ from hierfl.clients.micro.connection import (
     SerialPort,
     TcpConnection,
 )
-from hierfl.clients.micro.frames import BaseSource, BoardFrame, MessageKind
+from hierfl.clients.micro.frames import BaseSource, BoardFrame, MessageKind, MissingFlags
 from hierfl.clients.micro.listener import GREETING
 from hierfl.clients.micro.trainer import WEIGHTS_PER_FRAME, BoardTrainer
 from tests.support.boards.boards import BEST_COMMAND, BoardInProcess, hierfl_micro
@@ -450,6 +450,17 @@ def summarize_two_columns(client: ClientProcess) -> tuple[tuple[int, ...], float
     reply = client.request(MessageKind.SUMMARIZE, struct.pack("<IHBBHI2H", 0, 1, 1, 0, 0, 1, 0, 1))
     mean = struct.unpack_from("<f", reply, 32)[0]
     return struct.unpack_from("<3I", reply), mean, reply[56:].decode().split("\n")
+
+
+def test_a_code_is_missing_unless_earlier_readings_are_like_it(client: ClientProcess) -> None:
+    rows = ["-999,1,1", "2,-1000,1", "4,-999,1", "-999.9,0,1", "6,1,-9999", "6,1,4", "-inf,0,0"]
+    (client.data / "rows.csv").write_text("\n".join(["x,z,y", *rows, "-999,1,1", ""]))
+    client.start()
+    for flags, counts, x in ((MissingFlags.BLANKS_CODES, (3, 5), 4), (0, (7, 1), -2979.9 / 7)):
+        body = struct.pack("<IHBBHI3H", 0, 2, 0, flags, 0, 1, 0, 1, 2)
+        reply = client.request(MessageKind.SUMMARIZE, body)
+        assert struct.unpack_from("<2I", reply) == counts
+        assert struct.unpack_from("<f", reply, 36)[0] == pytest.approx(x)
 
 
 def test_files_of_spreadsheets_and_loggers(client: ClientProcess) -> None:

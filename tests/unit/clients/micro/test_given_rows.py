@@ -14,7 +14,7 @@ from hierfl.clients.micro.board_folder import BoardOptions, write_board_folder
 from hierfl.clients.micro.given_rows import write_given_rows
 from hierfl.clients.micro.row_conversion import measure_period_s
 from hierfl.config import Config, make_config
-from hierfl.errors import ConfigError
+from hierfl.errors import ConfigError, DataError
 from tests.support.boards.boards import GESTURES, BoardInProcess, make_topology, write_gestures
 
 
@@ -75,3 +75,22 @@ def test_anomalies_and_error_codes_are_not_learnt(tmp_path: Path) -> None:
     config = configure(tmp_path, csv, "reconstruction")
     (tmp_path / "b-1/log.csv").write_text("a,b,fault\n1,2,0\n9,9,1\n-999,3,0\n4,5,0\n")
     assert read_samples(config)[0].tolist() == [[1, 2], [4, 5]]
+
+
+@pytest.mark.parametrize(("keys", "count"), [({}, 1), ({"screening": "none"}, 2)])
+def test_a_code_in_a_board_s_own_rows_is_not_learnt(tmp_path: Path, keys: dict, count: int) -> None:
+    config = configure(tmp_path, keys, "reconstruction")
+    (tmp_path / "b-1/log.csv").write_text("a,b\n1,2\n-999,3\n")
+    board = BoardInProcess(tmp_path / "b-1")
+    assert summarize_board_data(config, board.request).facts.examples == count
+
+
+@pytest.mark.parametrize("last", ["-127,11", "12,1035"], ids=["code", "total"])
+def test_a_doubtful_number_in_given_rows_is_a_question(tmp_path: Path, last: str) -> None:
+    rows = [f"{10 + row / 10},{20 + row}" for row in range(30)]
+    (tmp_path / "b-1").mkdir()
+    (tmp_path / "b-1/log.csv").write_text("\n".join(["a,b", *rows, last, ""]))
+    with pytest.raises(DataError, match="line 32"):
+        read_samples(configure(tmp_path, {}, "reconstruction"))
+    config = configure(tmp_path, {"real_values": ["a", "b"]}, "reconstruction")
+    assert len(read_samples(config)[0]) == 31
