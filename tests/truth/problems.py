@@ -36,6 +36,8 @@ MISSING_SHARE = 0.06
 TARGET_MEMORY = 0.8
 """The share of a forecaster's target that stays from row to row."""
 
+NURSES = ("Ana Lindqvist", "Chidi Okonkwo", "Elena Papadakis")
+
 RUN_ROWS = 6
 """In labelled recordings, the class changes only after so many rows."""
 
@@ -56,6 +58,8 @@ class Notation:
         classes: the names of the classes.
         files: the number of files of a device.
         shuffles_columns: whether each device has its own order of columns.
+        is_screened: whether tables have a column of names, a row of totals, and -999 for a missing
+            reading. Long tables have none of these.
     """
 
     units: tuple[float, ...] = (1,) * len(COLUMNS)
@@ -65,11 +69,13 @@ class Notation:
     classes: tuple[str, ...] = ("dry", "fog", "rain")
     files: int = 1
     shuffles_columns: bool = False
+    is_screened: bool = False
 
 
 def make_other_notation(case: Case) -> Notation:
     """Return a notation that differs from the plain one in all that must not matter to a case."""
     names = {"classes": ("zinc", "10", "9"), "files": 3, "shuffles_columns": True}
+    names["is_screened"] = case["reader"] == "csv" and case["container"] != "long"
     if case["standardize"] == "none":  # the user has asked for the numbers as they are
         return Notation(**names)
     return Notation(
@@ -79,6 +85,19 @@ def make_other_notation(case: Case) -> Notation:
         target_offset=101325,
         **names,
     )
+
+
+def _add_screened_cells(table: dict[str, list[Any]]) -> dict[str, list[Any]]:
+    """Return a table with -999 for its missing readings, a column of names, and a row of totals."""
+    nurses = [NURSES[row % len(NURSES)] for row in range(len(table["a"]))]
+    screened = {"nurse": [*nurses, "Total"]}
+    for column, cells in table.items():
+        if isinstance(cells[0], str):
+            screened[column] = [*cells, None]
+        else:
+            numbers = [-999.0 if cell is None else cell for cell in cells]
+            screened[column] = [*numbers, sum(numbers)]
+    return screened
 
 
 @dataclass(frozen=True)
@@ -190,6 +209,11 @@ class Problem:
         reader = self.case["reader"]
         if reader == "csv" and self.task == "classification" and self.window > 1:
             options["csv"]["features"] = self._list_table_columns()
+        elif self.notation.is_screened:  # the default features, without the names
+            has_past_target = self.horizon and self.task == "regression"
+            options["csv"]["features"] = self._list_table_columns()
+            if has_past_target:
+                options["csv"]["features"].append("y")
         if self.is_padded:
             options["csv"]["padding"] = "first"
         if self.case["container"] == "long":
@@ -298,6 +322,8 @@ class Problem:
     def _write_table(self, name: str, stem: Path, rows: np.ndarray) -> Path:
         table = self.get_table(name)
         part = {column: [cells[row] for row in rows] for column, cells in table.items()}
+        if self.notation.is_screened:
+            part = _add_screened_cells(part)
         return containers.WRITERS[self.case["container"]](stem, part)
 
     def _write_arrays(self, name: str, stem: Path, rows: np.ndarray) -> Path:

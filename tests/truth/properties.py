@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from importlib.util import find_spec
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -26,7 +27,7 @@ from tests.truth.answers import (
 )
 from tests.truth.features import FALSE_ALARMS, is_noisy
 from tests.truth.federation import Trained
-from tests.truth.problems import CLASS_SHARES, NEW, Problem
+from tests.truth.problems import CLASS_SHARES, NEW, NURSES, Problem
 
 MAX_QUALITY_GAP = 0.1
 """How far a model may be behind scikit-learn, on a scale from 0 (chance) to 1 (perfect)."""
@@ -281,13 +282,20 @@ def check_alarms(trained: Trained) -> None:
 
 
 def check_notation_does_not_matter(plain: Trained, other: Trained) -> None:
-    """Column order, units, offsets, class names and files do not change the quality."""
+    """Column order, units, offsets, class names, files, totals and codes keep the quality."""
     # A shared data set has a third of the samples, and the notation also changes the shares.
     # Other values also draw other noise.
     varies = plain.problem.is_shared or is_noisy(plain.problem.case)
     max_gap = _choose_quality_gap(plain.problem) if varies else MAX_NOTATION_GAP
     qualities = (measure_quality(plain), measure_quality(other))
     assert qualities[1] == pytest.approx(qualities[0], abs=max_gap), qualities
+
+
+def check_names_stay_in_their_tables(trained: Trained) -> None:
+    """No file of a run has a name from a column that is no input."""
+    for file in filter(Path.is_file, trained.model_path.rglob("*")):
+        content = file.read_bytes()
+        assert not any(name.encode() in content for name in NURSES), file
 
 
 def check_easy_problem_is_learnt(trained: Trained) -> None:

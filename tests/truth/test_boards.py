@@ -44,7 +44,7 @@ def launchers():
 
 def make_problem(choices: str, is_noise: bool = False) -> Problem:
     case = make_plain_case(parse_choices(choices))
-    notation = make_other_notation(case)
+    notation = replace(make_other_notation(case), is_screened=False)  # see test_given_rows.py
     # The last offset belongs to a timestamp, for which a board's float32 is too coarse.
     return Problem(case, replace(notation, offsets=(*notation.offsets[:-1], 0)), is_noise)
 

@@ -130,6 +130,7 @@ def check_properties(case, folder, launchers, with_onnx=properties.HAS_ONNX):
     properties.check_adaptation(other)
     properties.check_all_forms_agree(other, with_onnx)
     properties.check_held_out_samples_are_unseen(other)
+    properties.check_names_stay_in_their_tables(other)
     if case["task"] != "reconstruction":  # which has no labels
         noise = train(Problem(case, is_noise=True), folder / "noise", launchers)
         properties.check_noise_scores_at_chance(noise)
@@ -168,6 +169,7 @@ def test_a_quick_case_has_the_properties_of_one_run(case, tmp_path, launchers):
     if case["personal"] == "on" or case["forecast"] == "on":
         properties.check_all_forms_agree(trained, with_onnx=False)  # an export takes seconds
     properties.check_held_out_samples_are_unseen(trained)
+    properties.check_names_stay_in_their_tables(trained)
 
 
 @pytest.mark.medium
