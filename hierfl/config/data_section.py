@@ -205,7 +205,8 @@ class Csv(ConfigSection):
     Attributes:
         delimiter: the separator that detection prefers if several fit a file equally well.
         decimal: the decimal sign.
-        encoding: the encoding of all text files, such as cp1252; null: it is detected.
+        encoding: the encoding of text files that are not Unicode, such as cp1252; null: it is
+            detected.
         names: the names of the columns in their order, for files whose first line has none.
         columns: renames the columns of single devices: `{pi-3: {temp_C: temperature}}`.
         files: the pattern of the files.
@@ -258,7 +259,8 @@ class Csv(ConfigSection):
             reads hidden sheets. It also keeps the rows during an outage, and rows whose target only
             repeats a reading; null: `full`.
         screening: with `none`, totals, fault codes, other units and names of people are learnt like
-            other cells, which a stored run may need; null: `full`.
+            other cells, and `encoding` applies to UTF-8 files too, which a stored run may need;
+            null: `full`.
     """
 
     files: NonEmptyText = "*.csv"
