@@ -31,6 +31,7 @@ from hierfl.config import CLOUD
 from hierfl.deploy.flower.app import CLIENT_APP_ERROR_CODE, print_expected_errors
 from hierfl.deploy.flower.invitation import FlowerNode
 from hierfl.deploy.flower.node_dispatcher import wait_for_nodes
+from hierfl.deploy.flower.own_aggregation import find_own_aggregations
 from hierfl.deploy.flower.polling.relay import (
     get_socket_path,
     is_listening,
@@ -140,14 +141,22 @@ def _check_app(folder: Path, tier: EdgeTierSettings) -> None:
     if tier.edge_strategy:
         configure_torch_for_app()
         load_edge_strategy(tier.edge_strategy, "edge-strategy", folder)
-    else:
-        for place, name in find_names_in_sources(files, PER_MODEL_STRATEGY_NAMES):
-            problem = f"{name} gets each edge's mean, not its devices' models"
-            remedy = "set edge-strategy in [tool.hierfl]"
-            if tier.edge_rounds == 1:  # nobody has asked for a result other than Flower's
-                hint = f"Use `hierfl flower run`, whose edges relay, or {remedy}."
-                raise ConfigError(place, problem, hint)
-            print(f"warning: {place}: {problem}; to replace that, too, {remedy}", flush=True)
+        return
+    for place, name in find_names_in_sources(files, PER_MODEL_STRATEGY_NAMES):
+        problem = f"{name} gets each edge's mean, not its devices' models"
+        remedy = "set edge-strategy in [tool.hierfl]"
+        if tier.edge_rounds in (None, 1):  # nobody has asked for a result other than Flower's
+            hint = f"Use `hierfl flower run`, whose edges relay, or {remedy}."
+            raise ConfigError(place, problem, hint)
+        print(f"warning: {place}: {problem}; to replace that, too, {remedy}", flush=True)
+    if tier.edge_rounds is None:
+        for place in find_own_aggregations(files):
+            raise ConfigError(
+                place,
+                "this code reads the nodes' replies and would get each edge's mean in their place",
+                "Use `hierfl flower run`, whose edges relay. If it needs only the mean weighted by "
+                "num-examples, set edge-rounds = 1 in [tool.hierfl].",
+            )
 
 
 def _forward_to_edge_run(
@@ -184,7 +193,7 @@ def _start_edge_run(
         upstream=str(context.run_id),
         parent=parent,
         children=edges or node.get_config_number("devices"),
-        rounds=node.get_config_number("rounds") if edges else tier.edge_rounds,
+        rounds=node.get_config_number("rounds") if edges else tier.edge_rounds or 1,
         is_region=bool(edges),
     )
     # A copy is submitted, because the edge's run needs other components in pyproject.toml.

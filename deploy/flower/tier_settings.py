@@ -25,14 +25,15 @@ class EdgeTierSettings:
 
     Attributes:
         clientapp: `module:attribute` of the app's own ClientApp, for the devices.
-        edge_rounds: rounds of the edges' strategy per message of the cloud, at least 1.
+        edge_rounds: rounds of the edges' strategy per message of the cloud, at least 1. None is
+            one round, for which the user has not asked, so it must give Flower's result.
         edge_strategy: `module:attribute` of the edges' strategy; None: FedAvg.
         edge_timeout: seconds after which an edge ends a round without the missing devices. The
             timeout of the ServerApp's strategy, 3600 s by default in Flower, should be longer.
     """
 
     clientapp: str
-    edge_rounds: int = 1
+    edge_rounds: int | None = None
     edge_strategy: str | None = None
     edge_timeout: float = 1800.0
 
@@ -54,10 +55,9 @@ class EdgeTierSettings:
             raise _make_key_error(
                 folder, "clientapp", "should be module:attribute of the app's ClientApp"
             )
-        if type(tier.edge_rounds) is not int or tier.edge_rounds < 1:
-            raise _make_key_error(
-                folder, "edge-rounds", f"should be 1 or more, got {tier.edge_rounds!r}"
-            )
+        rounds = tier.edge_rounds
+        if rounds is not None and (type(rounds) is not int or rounds < 1):
+            raise _make_key_error(folder, "edge-rounds", f"should be 1 or more, got {rounds!r}")
         if not isinstance(tier.edge_strategy, str | None):
             raise _make_key_error(
                 folder, "edge-strategy", "should be module:attribute of a strategy"

@@ -91,7 +91,7 @@ def accelerated(place: Path, *arguments: str, asks: bool = True) -> dict[str, An
 def on_the_engine(here: Engine, place: Path) -> dict[str, Any]:
     """Run the app with the two lines of hierfl's edge tier on `hierfl flower up`."""
     app = shutil.copytree(APPS / "witness", place / "app")
-    with_an_edge_tier(app)
+    with_an_edge_tier(app, "edge-rounds = 1")  # the app has code that reads replies
     here.app = app
     with here.run(**config(place / "seen", asks=False)) as run:
         line_with(run, "Strategy execution finished")

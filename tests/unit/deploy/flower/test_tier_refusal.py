@@ -8,6 +8,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from hierfl.deploy.flower import edge_tier
+from hierfl.deploy.flower.tier_settings import EdgeTierSettings
 from hierfl.errors import ConfigError
 from hierfl.flower.strategy_checks import check_sources_for_per_node_dp
 from hierfl.link.flower_compat import ensure_task_identity, import_older_module, older_records
@@ -47,10 +48,52 @@ def test_an_indirect_use_of_a_wrapper_is_refused(source, tmp_path):
         check_sources(tmp_path, f"{IMPORT} as P", source)
 
 
+METHOD = "def aggregate_train(self, number, replies):\n  "
+LOOP = "def main(grid):\n  replies = list(grid.send_and_receive(messages))\n  "
+
+
+def check_app(folder: Path, source: str, settings: str = "") -> None:
+    folder.mkdir(exist_ok=True)
+    app = write(folder, f"{CLIENT}\n{settings}")
+    (app / "more.py").write_text(source)
+    edge_tier._check_app(app, EdgeTierSettings.from_pyproject(app))
+
+
+@pytest.mark.parametrize(
+    ("source", "line"),
+    [
+        (METHOD + "return median(replies)", 2),
+        (METHOD + "return super().aggregate_train(number, [*filter(is_sound, replies)])", 2),
+        (METHOD + "kept = list(replies)\n  kept.pop()", 3),
+        ("def aggregate_fit(self, *given):\n  return median(given[1])", 2),
+        (LOOP + "model = median([reply.content for reply in replies])", 3),
+        ("def main(grid):\n  for reply in grid.pull_messages(ids): ...", 2),
+    ],
+)
+def test_an_own_aggregation_gets_means_only_if_the_user_asks_for_them(source, line, tmp_path):
+    with pytest.raises(ConfigError, match=rf"more\.py, line {line}: this code reads"):
+        check_app(tmp_path / "default", source)
+    check_app(tmp_path / "asked", source, "edge-rounds = 1")
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        METHOD + "model = super().aggregate_train(number, replies=replies)\n  save(model)",
+        METHOD + "replies = list(replies)\n  if not replies: print(len(replies))",
+        "def aggregate_fit(self, *args, **kwargs):\n  return inner.aggregate_fit(*args, **kwargs)",
+        LOOP + "model, metrics = strategy.aggregate_train(number, replies)",
+    ],
+)
+def test_code_that_hands_the_replies_to_a_strategy_is_accepted(source, tmp_path):
+    check_app(tmp_path, source)
+
+
 @pytest.fixture(
     params=[
         ("", f"{IMPORT}\n{WRAPPER}()", "noise would be too small. Use Diff"),
         ("", "strategy.FedMedian()", "FedMedian gets each edge's mean"),
+        ("", "s.aggregate_fit = median", "line 1: this code reads.*edge-rounds = 1"),
         ("edge-rounds = '二'", "", "edge-rounds should be 1 or more"),
         ("edge-strategy = 'nowhere:Median'", "", "edge-strategy.*nowhere"),
     ]
