@@ -213,6 +213,7 @@ def _add_origin(
         project=project_name,
         has_app=project.config.app is not None,
         has_later_nodes=bool(project.left_out),
+        follows_git=bool(project.files.exported_patterns or project.config.include_files),
     )
     has_secrets = any(hide_option_secrets(text) != text for text in project.overrides)
     whole = replace(

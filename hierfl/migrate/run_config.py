@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.errors import ConfigError, IncompatibleReleaseError
+from hierfl.migrate.file_lists import migrate_file_patterns
 from hierfl.migrate.key_names import rename_former_keys
 from hierfl.raw_config import RawConfig, get_dotted_value
 from hierfl.version import __version__
@@ -178,6 +179,8 @@ def _migrate_to_format_9(tree: RawConfig) -> None:
     if get_dotted_value(tree, "algorithm.zeros") == "plus":
         # Later releases wrote both keys into a run of 0.1.0, whose user chose neither.
         tree["algorithm"].pop("largest_only", None)
+    if "include_files" in tree:
+        tree["include_files"] = migrate_file_patterns(tree["include_files"])
     rename_former_keys(tree)
 
 

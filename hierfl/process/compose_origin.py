@@ -25,6 +25,8 @@ class ComposeOrigin:
         project: the value of `--project-name`.
         has_app: whether the topology runs a Flower app, which saves results of its own.
         has_later_nodes: whether some services are in the profile `later`.
+        follows_git: whether the nodes have an `include_files` in which only the user has listed
+            files that Git ignores.
         overrides: how many of a node's options `--set`, from the first, are the user's.
         hashes: the result of `hash_fixed_settings`; None if another container checks them.
     """
@@ -34,6 +36,7 @@ class ComposeOrigin:
     project: str = ""
     has_app: bool = False
     has_later_nodes: bool = False
+    follows_git: bool = False
     overrides: int = 0
     hashes: dict[str, str] | None = None
 

@@ -25,6 +25,7 @@ from hierfl.config.user_modules import (
     iter_module_references,
     locate_user_modules,
 )
+from hierfl.migrate.file_lists import UNLESS_IGNORED_PREFIX
 from hierfl.shipping import private_files
 from hierfl.shipping.code_bundle import SAFE_PATH_PATTERN, is_code
 from hierfl.shipping.data_owners import DataOwners, find_data_owners, find_innermost
@@ -101,7 +102,10 @@ class FileRules:
         self._certs = config.security.certs.resolve() if config and config.security.certs else None
         patterns = config.include_files if config else None
         self._takes_unnamed = patterns is None
-        self.included = FilePatterns("include_files", patterns or (), folder)
+        texts = [text.removeprefix(UNLESS_IGNORED_PREFIX) for text in patterns or ()]
+        self.included = FilePatterns("include_files", texts, folder)
+        own_texts = [text for text in patterns or () if not text.startswith(UNLESS_IGNORED_PREFIX)]
+        self._included_despite_git = FilePatterns("include_files", own_texts, folder)
         project = read_pyproject(folder / "pyproject.toml") if self.is_app else {}
         table = project.get("tool", {}).get("flwr", {}).get("app", {})
         self._bundled = FilePatterns("fab-include", table.get("fab-include", ()), folder)
@@ -237,8 +241,10 @@ class FileRules:
                 rules = self._original_git_rules
                 places = {original}
         names = [name for place in places for name in rules.list_ignored_names(place)]
-        guess = _Guess(FileReason.IGNORED, tuple(f"/{name}/" for name in (file.name, *names)))
-        return bool(names) and self._find_standing_guess(entry, [guess]) is not None
+        keys = (self._included_despite_git, self._bundled)
+        return bool(names) and not any(
+            key.has_text(f"/{name}/", entry.path) for key in keys for name in (file.name, *names)
+        )
 
     def _lies_beside_code(self, entry: FolderEntry) -> bool:
         """Return whether an entry is in a folder of data that also holds the project or code."""

@@ -12,6 +12,7 @@ import yaml
 from hierfl.config import Config, load_config
 from hierfl.deploy.containers.user_files import MountedUserFiles
 from hierfl.errors import ConfigError
+from hierfl.migrate.file_lists import migrate_file_options
 from hierfl.runs.code_record import hash_user_sources
 from hierfl.runs.model_folder import replace_model_folder
 from hierfl.shipping.data_files import list_data_files
@@ -257,6 +258,22 @@ def test_an_export_that_needs_an_ignored_file_is_refused(hierfl, name, line) -> 
     )
     assert hierfl("export", "run", "--out", "shared").code == 0
     assert {file.name for file in Path("shared", package).iterdir()} == {"__init__.py", name}
+
+
+@pytest.mark.parametrize("is_container", [False, True])
+def test_the_list_of_an_earlier_deployment_sends_no_ignored_file(is_container) -> None:
+    ignore("*.csv", "lab/users.csv lab/gain.csv")
+    listed = "include_files=[/lab/words.txt, /lab/users.csv, /lab/gain.csv, lab/gain.csv]"
+    assert "lab/users.csv" in list_sent(listed)
+    if is_container:
+        config = configure(*migrate_file_options([listed]))
+    else:
+        stored = yaml.safe_load(configure(listed).to_yaml()) | {"format": 8, "release": "0.12.0"}
+        Path("config.yaml").write_text(yaml.safe_dump(stored))
+        config = load_config(Path("config.yaml"))
+    code = list_project_files(config)
+    assert {*code.other_paths} == {"lab/words.txt", "lab/gain.csv"}
+    assert code.ignored_paths == ["lab/users.csv"] and not code.warnings
 
 
 def test_a_nodes_own_model_keeps_only_the_ignored_modules_that_it_imports() -> None:
