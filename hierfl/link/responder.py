@@ -20,6 +20,7 @@ from hierfl.link.flower_compat import (
 )
 from hierfl.link.frames import MESSAGE_FRAME_KINDS, StepAnswer, WireFrame
 from hierfl.process.container_advice import find_container_advice
+from hierfl.process.service_advice import find_missing_file_advice
 
 log = logging.getLogger(__name__)
 
@@ -158,7 +159,7 @@ def log_failure(error: Exception | SystemExit, what: str, is_private: bool = Fal
         log.error("the app has no function for %s", what)
     else:
         log.error("the app failed on %s", what, exc_info=error)
-    if advice := find_container_advice(error):
+    if advice := find_container_advice(error) or find_missing_file_advice(reason):
         log.error("%s", advice)
     if is_private and not isinstance(error, PayloadError):
         return f"{type(error).__name__}; with privacy, only the device's own log has the details"

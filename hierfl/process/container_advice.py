@@ -32,9 +32,17 @@ OUTDATED_FILE_ADVICE = (
     "have changed, repeat the command `hierfl compose` in that file's first line."
 )
 
+IGNORED_FILE_ADVICE = (
+    "A file that Git ignores reaches a node only if the topology's include_files names it.\n"
+    "`hierfl validate TOPOLOGY --files` shows which files stay behind, and why."
+)
+
+MISSING_FILE_PATTERN = re.compile("FileNotFoundError|ModuleNotFoundError")
+"""Matches the text of an error to which `IGNORED_FILE_ADVICE` may apply."""
+
 _COMPOSE_ADVICE = {
     "writing": WRITING_ADVICE,
-    "missing": OUTDATED_FILE_ADVICE,
+    "missing": f"{IGNORED_FILE_ADVICE}\n{OUTDATED_FILE_ADVICE}",
     "shared memory": (
         "A loader's workers need more shared memory than this container has. Use fewer workers,\n"
         "or raise the service's `shm_size`; `hierfl compose --memory NAME=SIZE` sets it too."

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 
 from hierfl.errors import HierflError
+from hierfl.process.container_advice import IGNORED_FILE_ADVICE, MISSING_FILE_PATTERN
 from hierfl.process.program import is_deployed_service
 
 APPLY_COMMAND = "`hierfl deploy TOPOLOGY --apply`"
@@ -33,10 +34,20 @@ def choose_advice(by_hand: str, deployed: str) -> str:
     return deployed if is_deployed_service() else by_hand
 
 
+def find_missing_file_advice(text: str) -> str:
+    """Return advice if a deployed node's error is about a missing file or module; else ""."""
+    if is_deployed_service() and MISSING_FILE_PATTERN.search(text):
+        return f"{IGNORED_FILE_ADVICE} After a change, run {APPLY_COMMAND}."
+    return ""
+
+
 def add_service_advice(error: HierflError) -> HierflError:
     """Return an error whose hint says, on a deployed node, how to follow its advice there."""
     text = f"{error.message}\n{error.hint or ''}"
+    lines = []
     if is_deployed_service() and "hierfl deploy" not in text:
         lines = [line for pattern, line in _ADVICE_BY_PATTERN.items() if re.search(pattern, text)]
-        error.hint = "\n".join(filter(None, [error.hint, *lines])) or None
+    if "include_files" not in text:
+        lines.append(find_missing_file_advice(text))
+    error.hint = "\n".join(filter(None, [error.hint, *lines])) or None
     return error

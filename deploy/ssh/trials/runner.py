@@ -52,6 +52,7 @@ from hierfl.deploy.ssh.trials.packages import TrialPackages
 from hierfl.deploy.ssh.trials.preparation import HostPreparation
 from hierfl.errors import ConfigError, HierflError, RunFailed
 from hierfl.file_names import RunFiles
+from hierfl.process.container_advice import IGNORED_FILE_ADVICE, MISSING_FILE_PATTERN
 from hierfl.process.log_throttle import warn_once
 from hierfl.process.manager import LOG_TAIL_LINES, quote_log_lines
 from hierfl.process.replace_file import rename_path, replace_file
@@ -585,6 +586,8 @@ def _make_trial_error(failure: TrialFailure, folder: Path, hint: str) -> TrialFa
     causes = [at for at, line in enumerate(lines) if line.startswith(b"error: ")]
     tail = lines[min([max(0, len(lines) - LOG_TAIL_LINES), *causes[-1:]]) :]
     quoted = quote_log_lines(b"\n".join(tail))
+    if MISSING_FILE_PATTERN.search(quoted):
+        hint += f"{IGNORED_FILE_ADVICE}\n"
     error = TrialFailed(
         f"{failure.message}; the end of {log.name}:\n{quoted}",
         f"{hint}All logs are in {log.parent}.",

@@ -4,6 +4,7 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.errors import ConfigError, DataError
+from hierfl.link.responder import log_failure
 from hierfl.link.roster import ChildRecord
 from hierfl.process.program import SERVICE_VARIABLE
 from hierfl.process.service_advice import add_service_advice
@@ -18,6 +19,17 @@ def test_options_are_explained_only_under_a_service(monkeypatch):
     advice = add_service_advice(DataError("no folder", hint)).hint
     assert "hosts.yaml" in advice and "hierfl deploy TOPOLOGY --apply" in advice
     assert add_service_advice(DataError("no rows")).hint is None
+
+
+def test_a_missing_file_is_explained_by_the_rules_of_git(monkeypatch, caplog, tmp_path):
+    failure = "lab:build failed:\n  FileNotFoundError: No such file or directory: 'lab/gain.json'"
+    assert add_service_advice(DataError(failure)).hint is None
+    monkeypatch.setenv(SERVICE_VARIABLE, "1")
+    assert "include_files" in add_service_advice(DataError(failure)).hint
+    with pytest.raises(FileNotFoundError) as caught:
+        (tmp_path / "gain.json").read_text()
+    log_failure(caught.value, "a message of an app")
+    assert "include_files" in caplog.text
 
 
 def test_a_deployed_cloud_advises_no_option_of_its_own_command(monkeypatch, tmp_path):
