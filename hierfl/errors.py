@@ -120,6 +120,10 @@ class RunFailed(HierflError):
     """The federation stopped: a node failed or disagrees with the others."""
 
 
+class TrainingFailed(RunFailed):
+    """A Flower app has failed by its own code or its model, and not for lack of nodes or space."""
+
+
 class TooFewMembers(RunFailed):
     """With `failover` or `mobility`: too few of a parent's children are there for a round."""
 

@@ -15,7 +15,7 @@ from hierfl.apps.journal import ReplyJournal
 from hierfl.apps.journal_files import count_saved_rounds
 from hierfl.apps.rounds import AppRoundTracker
 from hierfl.apps.shared_grid import FlowerAppGrid
-from hierfl.errors import HierflError, RunFailed
+from hierfl.errors import HierflError, TrainingFailed
 from hierfl.file_names import RunFiles
 
 REPLAYED_FAILURE_HINT = (
@@ -24,7 +24,7 @@ REPLAYED_FAILURE_HINT = (
 )
 
 
-class ServerAppFailed(RunFailed):
+class ServerAppFailed(TrainingFailed):
     """The user's ServerApp has raised an exception, which is the `__cause__` of this error."""
 
 

@@ -17,7 +17,7 @@ from flwr.app import ArrayRecord, Message
 
 from hierfl.checkpoint.safetensors_format import DTYPE_CODES, RawTensor, serialize_tensors
 from hierfl.cloud.files import write_file
-from hierfl.errors import RunFailed
+from hierfl.errors import TrainingFailed
 from hierfl.file_names import RunFiles
 from hierfl.link.flower_compat import Parameters
 from hierfl.quoting import escape_unprintable
@@ -41,7 +41,7 @@ ROUNDING_SHARE = 2e-6
 SerializedArrays = dict[str, bytes]
 
 
-class ModelNotFinite(RunFailed):
+class ModelNotFinite(TrainingFailed):
     """A ServerApp has ended with NaN or new infinities in its model.
 
     Attributes:

@@ -6,9 +6,10 @@ from collections.abc import Callable, Collection, Sequence
 
 from flwr.app import Message
 
-from hierfl.errors import RunFailed
+from hierfl.errors import RunFailed, TrainingFailed
 from hierfl.flower.link.app_messages import is_train_message
 from hierfl.flower.wire import get_error_reason, is_missing_model_reply
+from hierfl.link.exchange import NO_REPLY_ERROR_CODE
 
 MAX_SHOWN_ERRORS = 3
 """The maximum number of nodes whose errors are shown when a ServerApp fails."""
@@ -80,7 +81,10 @@ class NodeErrors:
     def make_error(self, reply: Message, problem: str = "every node failed") -> RunFailed:
         """Return the error that ends a run, and quotes a node's error reply."""
         name = self._get_sender(reply)
-        return RunFailed(
+        error_class: type[RunFailed] = TrainingFailed
+        if reply.error.code == NO_REPLY_ERROR_CODE:  # the nodes are absent, and may come back
+            error_class = RunFailed
+        return error_class(
             f"{problem}; {name} said: {get_error_reason(reply)}",
             f"See the logs of the nodes, such as {name}.log, for the place in your code.",
         )

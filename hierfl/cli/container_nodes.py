@@ -16,7 +16,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NoReturn
 
-from hierfl.errors import CheckpointMismatchError, ConfigError, PeerRefused, RunFailed, format_error
+from hierfl.errors import (
+    CheckpointMismatchError,
+    ConfigError,
+    HierflError,
+    PeerRefused,
+    RunFailed,
+    format_error,
+)
 from hierfl.file_names import RunFiles
 from hierfl.process.compose_origin import ComposeOrigin
 from hierfl.process.container_advice import (
@@ -45,10 +52,13 @@ def adapt_to_container(command: Callable[..., None]) -> Callable[..., None]:
             command(**options)
             return
         from hierfl.deploy.containers.changes import check_project_unchanged
+        from hierfl.migrate.file_lists import migrate_file_options
 
         with _wait_if_outdated(), _give_compose_advice(options.get("out")):
             if is_first_process:
                 check_project_unchanged(options["topology"], options["sets"])
+            if not ComposeOrigin.from_environment().follows_git:
+                options["sets"] = migrate_file_options(options["sets"])
             command(**options)
 
     return run_node
@@ -69,6 +79,13 @@ def describe_new_run(folder: Path) -> str:
     from hierfl.deploy.containers.changes import format_restart_commands
 
     return f"; to keep it and train again:\n{format_restart_commands(folder)}"
+
+
+def wait_until_stopped(error: HierflError) -> None:
+    """Show an error once, and never return: Docker restarts a node after any exit code but 0."""
+    error.hint = f"{error.hint}\nThis container does nothing until you stop it."
+    print(format_error(error), file=sys.stderr, flush=True)
+    threading.Event().wait()
 
 
 def _enter_memory_watch(name: str, uses_compose: bool) -> NoReturn:
@@ -121,12 +138,10 @@ def _give_compose_advice(out: Path | None) -> Iterator[None]:
 
 @contextmanager
 def _wait_if_outdated() -> Iterator[None]:
-    """Show an `OutdatedProjectError` once: Docker restarts a node after any exit code but 0."""
+    """Apply `wait_until_stopped` to an `OutdatedProjectError` of the block."""
     from hierfl.deploy.containers.changes import OutdatedProjectError
 
     try:
         yield
     except OutdatedProjectError as error:
-        error.hint = f"{error.hint}\nThis container does nothing until you stop it."
-        print(format_error(error), file=sys.stderr, flush=True)
-        threading.Event().wait()
+        wait_until_stopped(error)

@@ -104,6 +104,7 @@ def cloud(
     Example: hierfl cloud topology.yaml --out runs/first --page 0.0.0.0:8080
     """
     from hierfl.cli.changed_tree import check_tree_unchanged
+    from hierfl.cli.recurring_failure import end_restarts_if_failure_recurs
     from hierfl.runs.folder import is_run_finished, lock_node_state
     from hierfl.runs.repeated import NextRun, choose_runs_folder
     from hierfl.tls.policy import wait_for_valid_certificate
@@ -149,6 +150,7 @@ def cloud(
     wait_for_valid_certificate(config, "cloud")
     accept_loss |= _take_accepted_loss(config, out)
     with (
+        nullcontext() if launched else end_restarts_if_failure_recurs(out),
         restart_after_run(config, launched, is_first=is_first, folder=out),
         claim_folder_and_warn(
             config,

@@ -1,0 +1,64 @@
+"""Ends the restarts of a cloud whose training fails again and again.
+
+systemd and Docker start a failed cloud again, which is right while nodes are absent or a disk is
+full. A model that diverges, or an app that raises an exception, needs a correction by the user.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from hierfl.cli.container_nodes import wait_until_stopped
+from hierfl.errors import ConfigError, RunFailed, TrainingFailed
+from hierfl.file_names import RunFiles
+from hierfl.process.container_advice import add_container_advice, is_in_compose
+from hierfl.process.program import is_deployed_service
+from hierfl.process.service_advice import APPLY_COMMAND
+from hierfl.runs.failure import read_failure
+
+# An edge's error reaches the cloud as a text, without its class.
+_NO_BALLOT_PATTERN = re.compile(r"(no device|only 0 devices) of \S+ could vote")
+_ABSENCE_TEXT = "did not answer within"
+
+_NUMBER_PATTERN = re.compile(r"\d[\w.,]*")
+"""Matches counts, rounds and addresses, which can differ between two attempts."""
+
+
+@contextmanager
+def end_restarts_if_failure_recurs(out: Path | None) -> Iterator[None]:
+    """Keep systemd and Compose from a restart, if training fails as in the attempt before.
+
+    Args:
+        out: the run folder, in which the block records its failure.
+    """
+    try:
+        yield
+    except RunFailed as error:
+        if out is None or not (_is_fault_of_training(error) and _has_failed_alike(out)):
+            raise
+        hint = f"{error.hint or ''}\nThe attempt before has failed in the same way.".strip()
+        if is_deployed_service():
+            error.hint = f"{hint} systemd does not start the cloud again; {APPLY_COMMAND} does."
+            error.exit_code = ConfigError.exit_code  # the units' RestartPreventExitStatus
+        elif is_in_compose():
+            error.hint = hint
+            wait_until_stopped(add_container_advice(error))
+        raise
+
+
+def _is_fault_of_training(error: RunFailed) -> bool:
+    if _ABSENCE_TEXT in error.message:
+        return False
+    return isinstance(error, TrainingFailed) or bool(_NO_BALLOT_PATTERN.search(error.message))
+
+
+def _has_failed_alike(folder: Path) -> bool:
+    """Return whether the last two failures of a run have the same first line, but for numbers."""
+    last, former = (
+        _NUMBER_PATTERN.sub("", read_failure(folder, name).partition("\n")[0])
+        for name in (RunFiles.FAILURE, RunFiles.FORMER_FAILURE)
+    )
+    return bool(last) and last == former
