@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,6 +28,7 @@ from hierfl.cloud.strategy import HierarchicalStrategy
 from hierfl.cloud.views.base import View, Waiting
 from hierfl.config import CLOUD, Config
 from hierfl.datastats.data_notes import select_result_remarks
+from hierfl.errors import HierflError
 from hierfl.file_names import RunFiles
 from hierfl.learning.data.noisy_facts import describe_unscaled_columns
 from hierfl.learning.training.conversion_notes import describe_model_warnings
@@ -50,6 +51,7 @@ from hierfl.runs.missing_metric import explain_missing_metric
 from hierfl.runs.node_recorder import NodeRecorder
 from hierfl.runs.placement_record import get_placement_record_path, read_placements
 from hierfl.runs.result_warnings import ResultWarnings
+from hierfl.runs.results import read_summary
 
 log = logging.getLogger(__name__)
 
@@ -97,7 +99,7 @@ class CloudTraining:
         self._checkpoints = initial.checkpoints
         if self._checkpoints is not None:  # the lines decide the best model, and when to stop
             self._checkpoints.log_files = [out / RunFiles.METRICS]
-        self._state = _restore_parent_state(config, initial)
+        self._state = _restore_parent_state(config, initial, out)
         aggregation = _choose_aggregation(config, initial, self._state, warnings)
         # What Flower's own messages cost on the network is not known here.
         has_own_links = grid.meter is not None or isinstance(grid, MemoryGrid)
@@ -312,7 +314,7 @@ def _choose_aggregation(
     )
 
 
-def _restore_parent_state(config: Config, initial: CloudInitialState) -> ParentState:
+def _restore_parent_state(config: Config, initial: CloudInitialState, out: Path) -> ParentState:
     """Return the state from which the run goes on; without a checkpoint, the initial state."""
     algorithm = initial.plan.algorithm
     model = initial.model
@@ -321,13 +323,23 @@ def _restore_parent_state(config: Config, initial: CloudInitialState) -> ParentS
     if checkpoints is None or (state := checkpoints.restore_last(unpack)) is None:
         buffers = model.buffers()
         return ParentState.from_initial_model(algorithm, model.weights, buffers, initial.faults)
+    restarts = int(not _has_finished_after(out, state.round - 1))
     # Nodes that were killed before they had this round's base must repeat the round before, which
     # needs that round's clusters. So the whole federation repeats it.
     if config.mobility is not None and _was_move_interrupted(state, checkpoints):
         earlier = checkpoints.restore(state.round - 1, unpack) or state
         serial = max(state.placement_serial, earlier.placement_serial)
         state = replace(earlier, placement_serial=serial)
-    return replace(state, faults=state.faults + FaultCounts(restarts=1))
+    return replace(state, faults=state.faults + FaultCounts(restarts=restarts))
+
+
+def _has_finished_after(out: Path, rounds: int) -> bool:
+    """Return whether a run had finished after some rounds, and has then been given more."""
+    # A file's name has the planned rounds, which a run that has stopped early has not reached.
+    files = out.glob(RunFiles.EARLIER_SUMMARY.format(rounds="*"))
+    with suppress(HierflError):
+        return any((read_summary(file) or {}).get("rounds") == rounds for file in files)
+    return False
 
 
 def _was_move_interrupted(state: ParentState, checkpoints: RunCheckpoints) -> bool:

@@ -214,6 +214,7 @@ def test_a_finished_run_goes_on_to_the_bits_of_a_longer_one(keys, tmp_path):
     assert summary(tmp_path / "more")["model_sha256"] == whole["model_sha256"]
     assert [line["round"] for line in metrics(tmp_path / "more")] == [1, 2, 3, 4, 5]
     assert json.loads(first.read_text())["rounds"] == 2
+    assert summary(tmp_path / "more")["faults"]["restarts"] == 0
     done = hierfl("run", *more)
     assert done.returncode == 2 and "the run has 5 rounds already" in done.stderr
 
