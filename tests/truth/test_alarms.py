@@ -312,6 +312,16 @@ def test_a_reading_far_outside_the_trained_range_keeps_its_alarm():
 
 
 @pytest.mark.medium
+def test_a_neighbour_with_another_range_does_not_end_an_alarm():
+    plant = Plant()
+    rows = write_drifting_log(plant)[:300]
+    plant.write_rows("data/pump-3/log.csv", plant.draw_rows(ROWS) + 110)
+    train()
+    rows[:, 1] += 100  # as high as pump-3
+    assert plant.score(hierfl.load_model("run", name="pump-2"), rows)["alarm"].all()
+
+
+@pytest.mark.medium
 @pytest.mark.parametrize("is_exported", [False, slow(True)])
 def test_followed_readings_get_the_same_scores_however_they_arrive(
     is_exported, capsys, monkeypatch
