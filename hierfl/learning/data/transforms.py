@@ -26,7 +26,7 @@ ImageTransform = Callable[[Any], Any]
 """Maps an image, or an image and its mask, to the transformed image and mask."""
 
 
-def _compose_transforms(specs: Sequence[NameWithOptions], key: str) -> ImageTransform:
+def compose_transforms(specs: Sequence[NameWithOptions], key: str) -> nn.Sequential:
     """Return a composition of transforms of `torchvision.transforms.v2`.
 
     Args:
@@ -71,7 +71,7 @@ def apply_transforms(samples: SampleSet, specs: Sequence[NameWithOptions], key: 
             key, "cannot be applied to the batches of this collate_fn", "Transform in the Dataset."
         )
     return (
-        DatasetSamples(_TransformedDataset(samples, _compose_transforms(specs, key), key))
+        DatasetSamples(_TransformedDataset(samples, compose_transforms(specs, key), key))
         if specs
         else samples
     )

@@ -26,8 +26,10 @@ from hierfl.learning.inference.export_description import (
     ExportDescription,
     describe_exported_graph,
     describe_exported_weights,
+    describe_raw_pictures,
     describe_scores_graph,
 )
+from hierfl.learning.inference.export_transforms import TransformingModel
 from hierfl.learning.inference.export_trial import check_exported_folder
 from hierfl.learning.inference.onnx_model import ONNX_SCORES_FILE
 from hierfl.learning.inference.output_units import (
@@ -180,7 +182,7 @@ def _export_folder(
         (destination / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(file, destination / path)
     check_exported_folder(destination, config, run)
-    if not run.facts.columns or run.facts.encoding or lacks_scaling:
+    if not run.facts.columns or run.facts.encoding or config.data.transforms or lacks_scaling:
         return
     if missing := [package for package in ONNX_EXPORT_PACKAGES if find_spec(package) is None]:
         log.warning("the exported model will need PyTorch, because %s is not installed", missing[0])
@@ -299,6 +301,11 @@ def _export_onnx(run: SavedModel, destination: Path) -> ExportDescription:
         example = {"input": torch.zeros(2, *shape, dtype=_choose_input_dtype(run))}
     else:
         raise ConfigError("--out", "an input of this model is not a single tensor")
+    if run.config.data.transforms:
+        module = TransformingModel(module, run, next(iter(example.values())).dtype).eval()
+        description = describe_raw_pictures(run, description, module)
+        example = {"input": module.example}
+        dynamic_axes = {"input": module.dynamic_axes}
     if can_blank_codes(run):
         module = CodeBlankingModel(module, run).eval()
     if find_output_scale(run) is not None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 
 import torch
 
 from hierfl.config.types import get_spec_name
 from hierfl.file_names import RunFiles
 from hierfl.learning.inference.export_codes import can_blank_codes, describe_missing_codes
+from hierfl.learning.inference.export_transforms import TransformingModel
 from hierfl.learning.inference.output_units import find_output_scale
 from hierfl.learning.inference.saved_model import SavedModel
 from hierfl.learning.inference.target_names import list_prediction_columns, list_target_names
@@ -123,6 +124,26 @@ def describe_exported_graph(run: SavedModel, module: torch.nn.Module) -> ExportD
         inputs = _describe_model_inputs(run, standardizes=True, blanks_codes=can_blank_codes(run))
     outputs = _describe_outputs(run, converts=find_output_scale(run) is not None)
     return ExportDescription(_name_model(run), run.config.task, inputs, outputs)
+
+
+def describe_raw_pictures(
+    run: SavedModel, description: ExportDescription, module: TransformingModel
+) -> ExportDescription:
+    """Return the description of an .onnx file with the inputs that `module` takes."""
+    kind = "bytes"
+    if module.example.dtype != torch.uint8:
+        kind = "the numbers of the data"
+    shape: Sequence[int] | None = tuple(module.example.shape[1:])
+    size = ""
+    if module.dynamic_axes:
+        shape = None
+        size = " of any size"
+    names = ", ".join(map(get_spec_name, run.config.data.transforms))
+    text = (
+        f"its inputs are pictures{size}, {kind} [n, {module.example.shape[1]}, height, width], to "
+        f"which it applies data.transforms ({names}) itself"
+    )
+    return replace(description, inputs=TensorDescription(text, shape))
 
 
 def describe_scores_graph(run: SavedModel, score_names: Sequence[str]) -> ExportDescription:
