@@ -34,9 +34,14 @@ def has_run_user_code() -> bool:
 
 def add_search_folder(folder: Path) -> None:
     """Add a folder, such as a topology's folder, to the search path for the user's modules."""
+    remove_search_folder(folder)
+    _SEARCH_FOLDERS.insert(0, folder)
+
+
+def remove_search_folder(folder: Path) -> None:
+    """Take a folder off the search path for the user's modules, if it is there."""
     if folder in _SEARCH_FOLDERS:
         _SEARCH_FOLDERS.remove(folder)
-    _SEARCH_FOLDERS.insert(0, folder)
 
 
 def get_search_folders() -> list[Path]:

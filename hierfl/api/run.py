@@ -12,6 +12,7 @@ from hierfl.api.notebook import render_html_plot, render_html_table
 from hierfl.api.topology import Topology, convert_to_topology, describe_federation
 from hierfl.cloud.views.base import View
 from hierfl.config import Config
+from hierfl.config.code_conflicts import reserve_module_names
 from hierfl.config.conflicts import list_runtime_modes
 from hierfl.config.features import RunMode
 from hierfl.errors import ConfigError, ResultWarning
@@ -209,6 +210,8 @@ def _run_to_end(
         check_same_place(folder, is_on_hosts=False)
     if (earlier := find_requeued_run(config, folder)) and is_run_finished(config, earlier):
         return load_run(earlier)
+    if config.runtime == "memory":
+        reserve_module_names(config)
     nodes = config.tree.roles if config.runtime == "process" else ["cloud"]
     state = RunState(config, callbacks)
     claim = claim_run_folder(

@@ -12,6 +12,7 @@ import numpy as np
 from torch import nn
 
 from hierfl.config import Config, load_config
+from hierfl.config.code_conflicts import reserve_module_names
 from hierfl.config.stored_config import read_run_release
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, PayloadError
@@ -256,11 +257,13 @@ def load_chosen_model(choice: ModelChoice) -> SavedModel:
     folder = choice.folder
     if not choice.is_run:
         config, facts = read_model_folder(folder)
+        reserve_module_names(config, folder)
         task = _make_stored_task(folder, config, facts)
         return SavedModel(folder, config, task, facts, device=choice.device)
     config = load_config(folder / RunFiles.CONFIG)
     if config.app is not None or not (folder / choice.file).is_file():
         raise _make_no_model_error(folder, config)
+    reserve_module_names(config)
     try:
         facts = Facts.from_bytes((folder / RunFiles.FACTS).read_bytes(), is_stored=True)
     except FileNotFoundError:
