@@ -121,6 +121,67 @@ def test_the_clouds_test_loader_sees_what_build_has_set(tmp_path):
     assert run.summary["loss"] == pytest.approx(expected, rel=1e-5)
 
 
+class Paired(hierfl.Classification):
+    """Its batches are pairs of samples, which have no row for each sample."""
+
+    def loss(self, model, batch):
+        return functional.cross_entropy(model(batch[0].flatten(0, 1)), batch[1].flatten())
+
+    def metrics(self, model, batch):
+        return {"examples": batch[1].numel()}
+
+    def compute(self, sums):
+        return super().compute(sums) | {"counted": sums["examples"]}
+
+    def build(self, facts):
+        return nn.Linear(6, 3)
+
+
+def load_pairs(count, tested=0, pairs=-1, root=None):
+    def collate(samples):
+        inputs, classes = default_collate(samples)
+        return inputs.view(pairs, 2, 6), classes.view(pairs, 2)
+
+    inputs = torch.randn(count + tested, 6, generator=torch.Generator().manual_seed(0))
+    samples = [*zip(inputs, inputs[:, :3].argmax(1), strict=True)]
+    parts = filter(None, (samples[:count], samples[count:]))
+    return hierfl.Data(*(DataLoader(part, 16, True, collate_fn=collate) for part in parts))
+
+
+def train_pairs(folder, **options):
+    data = {"dataset": {"name": f"{__name__}:load_pairs", "options": options}}
+    if "tested" not in options:
+        data |= {"validation": 0.25, "split": "shuffled"}
+    topology = hierfl.Topology(
+        task=f"{__name__}:Paired",
+        data=data | {"partition": {"kind": "iid"}},
+        algorithm={"rounds": 1, "edge_steps": 2, "batch_size": 16},
+        edges=[{"name": "east", "devices": 1}],
+    )
+    return hierfl.run(topology, runtime="memory", out=folder)
+
+
+@pytest.mark.some(2)
+@pytest.mark.parametrize(
+    ("options", "counted"),
+    [
+        ({"count": 84}, 20),  # of 21 that are held out
+        ({"count": 64, "tested": 22}, 22),
+        ({"count": 84, "pairs": 8}, 16),
+    ],
+    ids=str,
+)
+def test_no_sample_counts_twice_for_a_collate_fn(options, counted, tmp_path):
+    run = train_pairs(tmp_path, **options)
+    assert run.summary["counted"] == run.summary["evaluated_on"]["samples"] == counted
+
+
+@pytest.mark.medium
+def test_too_few_samples_for_a_collate_fn_are_refused(tmp_path):
+    with pytest.raises(HierflError, match="fails on the 10 samples for evaluation: it needs 16"):
+        train_pairs(tmp_path, count=40, pairs=8)
+
+
 class SqueezingNet(nn.Linear):
     """Loses the axis of the samples in a batch of one."""
 

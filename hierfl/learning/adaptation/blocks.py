@@ -60,7 +60,7 @@ def cut_into_blocks(samples: SampleSet, groups: np.ndarray | None) -> list[Sampl
     members = (np.flatnonzero(blocks == block) for block in np.unique(blocks))
     return [
         SampleBlock(
-            samples.take_subset(torch.from_numpy(positions)).drop_short_batch(),
+            samples.take_subset(torch.from_numpy(positions)).drop_short_batch(may_repeat=True),
             int(folds[positions[0]]),
         )
         for positions in members

@@ -102,6 +102,8 @@ def convert_loader_results(
     if isinstance(evaluated, torch_data.DataLoader):
         size = _get_batch_size(evaluated)
         data = replace(data, test_batch_size=size, test_drop_last=_drops_last(evaluated))
+    elif isinstance(train, DatasetSamples) and train.count_whole:
+        data = replace(data, test_batch_size=batch_size)  # for the samples that are held out
     return replace(data, train=train, test=test, remarks=tuple(dict.fromkeys(remarks)))
 
 
@@ -213,11 +215,8 @@ class _SplitConverter:
             items = read_items(samples.dataset, probe)
             with guard_user_code("collate_fn"):
                 batches = [collate([sample]) for sample in items]
-        if collate.repeats_samples:
-            self.remarks.append(
-                "collate_fn fails on a single sample, so batches on which it fails are filled up "
-                f"to {size} with repeated samples, which count in the metrics. {OWN_LOOP_HINT}"
-            )
+        if any(collate.count_whole(count) < count for count in (1, size - 1)):
+            samples.count_whole = collate.count_whole
         if self._selects_entries(batches[0]):
             select = partial(_select_entries, self._choose_keys(batches[0]))
             batches = [*map(select, batches)]

@@ -157,6 +157,7 @@ class PreparedSamples(SampleSet):
         self.allows_nan = allows_nan
         self.runs_user_code = samples.runs_user_code
         self.group_kind = samples.group_kind
+        self.count_whole = samples.count_whole
 
     def __len__(self) -> int:
         """Return the number of samples."""

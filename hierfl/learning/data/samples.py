@@ -49,6 +49,9 @@ class SampleSet(ABC):
     drops_last = False
     """Whether the user's DataLoader has `drop_last`; the model may fail on a shorter batch."""
 
+    count_whole: Callable[[int], int] | None = None
+    """`WholeBatchCollator.count_whole`, if a short batch may have repeated samples."""
+
     encoding: EncoderInfo | None = None
     """How `data.encoder` embedded the inputs; in a table, embeddings follow the other columns."""
 
@@ -91,15 +94,33 @@ class SampleSet(ABC):
         for start in range(0, len(self), size):
             yield self.get_batch(slice(start, min(start + size, len(self))))
 
-    def drop_short_batch(self) -> SampleSet:
-        """Return the samples without a short last batch if `drops_last` is set.
+    def drop_short_batch(self, may_repeat: bool = False) -> SampleSet:
+        """Return the samples that an evaluation takes, each of which counts once.
 
-        If the samples do not fill a single batch, all samples are returned.
+        With `drops_last`, these lack a short last batch, unless it is the only one. They also lack
+        the samples of that batch for which a `collate_fn` has no place.
+
+        Args:
+            may_repeat: whether too few samples for any batch are returned, and so repeated.
+
+        Raises:
+            DataError: if there are too few samples for any batch.
         """
         size = self.batch_size
-        if not self.drops_last or not size or len(self) < size or len(self) % size == 0:
+        if not size or not (dropped := len(self) % size):
             return self
-        kept = self.take_subset(torch.arange(len(self) - len(self) % size))
+        if not self.drops_last or len(self) < size:
+            if self.count_whole is None:
+                return self
+            dropped -= self.count_whole(dropped)
+        if dropped == len(self):
+            if may_repeat:
+                return self
+            raise DataError(
+                f"collate_fn fails on the {len(self)} samples for evaluation: it needs {size}",
+                "Raise data.validation, lower the batch size, or let collate_fn take any number.",
+            )
+        kept = self.take_subset(torch.arange(len(self) - dropped))
         kept.group_kind = self.group_kind
         return kept
 
@@ -526,6 +547,7 @@ class DatasetSamples(SampleSet):
         """Return a subset of the same Dataset."""
         subset = DatasetSamples(self.dataset, self.indices[indices], self.collate)
         subset.is_free_form = self.is_free_form
+        subset.count_whole = self.count_whole
         subset.varies_in_shape = self.varies_in_shape
         return subset
 

@@ -174,7 +174,7 @@ def detect_sliding_windows(samples: SampleSet) -> SeriesLayout | None:
     Such samples are overlapping windows that the user's code has cut, or that an array holds. Time
     may run along the first or the last axis.
     """
-    if isinstance(samples, TextSamples):
+    if isinstance(samples, TextSamples) or samples.is_free_form:
         return None
     with seeded_rng(0, user_code=samples.runs_user_code):
         probe = split_inputs_and_targets(samples.get_batch(slice(0, PROBE_SAMPLES)))[0]
