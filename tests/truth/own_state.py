@@ -170,6 +170,26 @@ class Proxies(hierfl.Classification):
         return functional.cross_entropy(self.criterion(model(batch[0])), batch[1])
 
 
+class Weighted(hierfl.Classification):
+    def __init__(self):
+        self.scale = nn.Parameter(torch.ones(()))
+
+    def loss(self, model, batch):
+        return super().loss(model, batch) * self.scale
+
+
+class Taught(hierfl.Classification):
+    """Has a teacher that is not frozen."""
+
+    def __init__(self):
+        self.teacher = nn.Linear(6, 3)
+        nn.init.eye_(self.teacher.weight)
+        nn.init.zeros_(self.teacher.bias)
+
+    def loss(self, model, batch):
+        return functional.mse_loss(model(batch[0]), self.teacher(batch[0]))
+
+
 class OwnOptimizer(Proxies):
     def loss(self, model, batch):
         if self.criterion.bias.grad is None:
@@ -332,7 +352,7 @@ NAMED = {
     "loss with a fault": (linear, "FaultyInEvaluation", "evaluation mode with AttributeError"),
     "late effect": (linear, "LatePenalty", "round 3: your code changes task.calls"),
     "global": (
-        reading(lambda m, x: CENTER.add_(0.01), lambda m: CENTER[0].sin()),
+        reading(lambda m, x: CENTER.add_(0.01), lambda m: CENTER[0].sin(), [True]),
         None,
         "the global CENTER",
     ),
@@ -340,6 +360,7 @@ NAMED = {
         reading(
             lambda m, x: TOTALS.update(inputs=TOTALS["inputs"] + x[0]),
             lambda m: TOTALS["inputs"][0].sin(),
+            [True],
         ),
         None,
         "the global TOTALS",
@@ -359,6 +380,8 @@ NAMED = {
     "extra state": (partial(ExtraState, 6, 3), None, "lacks _extra_state"),
     "buffer from zeros": (FirstRange, None, "initializes top"),
     "parameters of the loss": (linear, "Proxies", "task.criterion.weight"),
+    "parameter of the task": (linear, "Weighted", "task.scale"),
+    "teacher of the task": (linear, "Taught", "gradient for task.teacher"),
     "own optimizer": (linear, "OwnOptimizer", "your code changes task.criterion"),
     "global parameter": (linear, "Tempered", "gradient for the global TEMPERATURE"),
     "counter of the task": (linear, "WarmUp", "changes task.calls"),
@@ -380,7 +403,7 @@ REFUSED = {
     "beside caches": 0,
     "unfrozen": 2,
     "closure": 3,
-    "parameters of the loss": 0,
+    "parameter of the task": 0,
 }
 """The rows of `NAMED` whose result is wrong, and the rounds that are trained before the refusal."""
 

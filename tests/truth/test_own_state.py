@@ -121,8 +121,8 @@ def test_refusals_reach_the_cloud(keys, tmp_path):
 @allow_warnings(UNUSED_LOADER_SETTING)
 def test_with_noise_a_refusal_names_no_state(tmp_path, caplog):
     with pytest.raises(ConfigError, match="not trained or not saved") as caught:
-        train(tmp_path, "parameters of the loss", privacy={"epsilon": 8})
-    assert "task.criterion" in caplog.text and "task.criterion" not in caught.value.message
+        train(tmp_path, "parameter of the task", privacy={"epsilon": 8})
+    assert "task.scale" in caplog.text and "task.scale" not in caught.value.message
 
 
 @pytest.mark.medium
@@ -136,7 +136,7 @@ def test_with_noise_only_the_devices_name_the_state(tmp_path, caplog):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("name", ["array", "parameters of the loss"])
+@pytest.mark.parametrize("name", ["array", "parameter of the task"])
 def test_validate_refuses_what_one_batch_shows(name):
     with pytest.raises(ConfigError, match=NAMED[name][2]):
         perform_dry_run(make_topology(name).config)

@@ -3,7 +3,7 @@
 hierfl sends, checkpoints and saves only these parameters and buffers. Any other state drifts apart
 between the nodes, and the saved model lacks it. That does no harm if no result depends on it, as
 with a cache. The checks compare the state, and never read the code. Whether a change makes the
-result wrong is left to `SavedModelCheck`.
+result wrong is decided by `SavedModelCheck`, and outside the model by `check_metrics`.
 
 The checks run in each round, so they must be cheap, and they have these limits:
 
@@ -58,12 +58,18 @@ A comparison of all values would need a copy of the whole model.
 """
 
 _GLOBAL_PREFIX = "the global "
+_OUTSIDE_PREFIXES = (_GLOBAL_PREFIX, "task.")
 
 _UNSHARED = (
     "your code changes {}, which nodes do not share and the saved model lacks: keep such state in "
     "persistent buffers of the model"
 )
 _UNSHARED_OR_CACHED = f"{_UNSHARED}, with a fixed shape. If it is only a cache, it is harmless"
+_IN_METRICS = (
+    REFUSAL_PREFIX
+    + "the metrics depend on your code's changes to {}, which the saved model lacks: "
+    "keep such state in persistent buffers of the model (register_buffer), with a fixed shape"
+)
 _UNTRAINED = (
     "the loss has a gradient for {}, which is never trained: make it a trainable part of the model "
     "that `build` returns, or freeze it with requires_grad_(False)"
@@ -130,7 +136,7 @@ class StateWatcher:
                 is_metric_object(part) or (id(part) not in own_ids and belongs_to_model(part))
             ),
         )
-        self._snapshot.add_checksums((_GLOBAL_PREFIX, "task."))  # these can be a whole data set
+        self._snapshot.add_checksums(_OUTSIDE_PREFIXES)  # these can be a whole data set
         spans = [range(place.start, place.stop) for place in model.layout.slices]
         self._positions = np.array(
             [at for span in spans for at in span[:: len(span) // SAMPLED_WEIGHTS | 1]], np.intp
@@ -160,7 +166,8 @@ class StateWatcher:
         """Name the tensors that get a gradient from a loss, but are not trained.
 
         Only a parameter that never changes is refused. A plain tensor may be an input whose
-        gradient the loss needs, and a new parameter may belong to a copy of the model.
+        gradient the loss needs, and a new parameter may belong to a copy of the model. A network
+        outside the model may be a teacher, which PyTorch's optimizer would not train either.
         """
         leaves = [leaf for leaf in _iter_graph_leaves(loss) if id(leaf) not in self._trained_ids]
         names = []
@@ -176,7 +183,7 @@ class StateWatcher:
             is_lasting = any(leaf is last_leaf for last_leaf in self._last_leaves)
             is_parameter = isinstance(leaf, nn.Parameter)
             shown = name or f"a tensor {list(leaf.shape)} outside the model"
-            if is_parameter and name and name not in updated:
+            if is_parameter and name and name not in updated and not _is_in_other_network(name):
                 refused.append(shown)
             elif name or is_lasting or is_parameter:
                 names.append(shown)
@@ -218,6 +225,24 @@ class StateWatcher:
         self._warn(_TRAINING_MODE, sorted(self._model.errors_in_evaluation_mode))
         self._warn(_EVALUATED, sorted(self._model.changed_by_evaluation))
         self._warn(_BATCH_RESULT, sorted(self._model.summed_batch_results))
+
+    def check_metrics(self, samples: SampleSet) -> None:
+        """Refuse the changes to the task and to globals that affect metrics of prepared samples.
+
+        The loss is left out, since it follows a schedule such as a warm-up in any training loop.
+        """
+        names = [name for name in self.changed if name.startswith(_OUTSIDE_PREFIXES)]
+        if not names:
+            return
+        # With the generators' lock: another node may be changing a global that both use.
+        with seeded_rng(0), OptionalTrial("the metrics without what the training has changed"):
+            written = [pair for pair in self._snapshot.find_written() if pair[0] in names]
+            if sum(tensor.nbytes for _, tensor in written) > MAX_COPIED_BYTES:
+                return
+            sums = TrialSums(self._task, self._model, samples)
+            with self._reset_for_a_pass(names, written):
+                if sums.differ_in(self._task, self._model, counts_loss=False):
+                    self._warn(_IN_METRICS, names)
 
     def _select_effective(
         self, compute_loss: Callable[[], torch.Tensor], samples: SampleSet | None, is_thorough: bool
@@ -278,6 +303,11 @@ class StateWatcher:
         if new := [name for name in dict.fromkeys(names) if (template, name) not in self._named]:
             self._named.update((template, name) for name in new)
             self.warnings.append(f"{template.format(join_names(new, 4))}. {OWN_LOOP_HINT}")
+
+
+def _is_in_other_network(name: str) -> bool:
+    """Return whether a parameter belongs to a module of the task, or to a global module."""
+    return name.startswith(_OUTSIDE_PREFIXES) and "." in name.removeprefix("task.")
 
 
 def _group_by_owner(names: Iterable[str]) -> list[list[str]]:

@@ -44,9 +44,11 @@ class TrialSums:
             if name in second and value.equal(second[name])
         }
 
-    def differ_in(self, task: Task, model: FlatModel) -> bool:
+    def differ_in(self, task: Task, model: FlatModel, counts_loss: bool = True) -> bool:
         """Return whether a task and a model, as they are now, give other sums than before."""
         sums = self._compute_sums(task, model)
+        if not counts_loss:
+            sums.pop("loss", None)
         for name, former in self._sums.items():
             value = sums.get(name, former)
             if value.shape != former.shape or not value.allclose(
