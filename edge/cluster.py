@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -29,7 +28,7 @@ from hierfl.algorithms.opening import get_round_opening
 from hierfl.algorithms.outvoted_classes import is_decided_by_majority
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore
-from hierfl.checkpoint.sync_rule import can_sync_in_background
+from hierfl.checkpoint.sync_rule import can_rounds_differ, can_sync_in_background
 from hierfl.config import CLOUD, Config
 from hierfl.config.data_section import MAX_DEVICE_EXAMPLES
 from hierfl.edge.acknowledgement import AckMerger
@@ -136,7 +135,7 @@ class EdgeCluster(InnerNodeFollower):
             poll_adaptation: see `AdaptationPoller.poll`.
         """
         start = Step(config.seed, name, 0, 0, np.float32(0))
-        super().__init__(start, config.rounds_of(name), store)
+        super().__init__(start, config.rounds_of(name), store, can_rounds_differ(config))
         self.disk_failure = ""
         self.on_disk_failure: Callable[[], None] = lambda: None
         masked_sums = MaskedSumCollector(config, name, grid) if config.is_masked else None
@@ -416,6 +415,13 @@ class EdgeCluster(InnerNodeFollower):
         start = self._recovery.resume_from_checkpoint(checkpoint, self.start)
         return self._enter_round(start, restored=True)
 
+    def _make_round_end_checkpoint(self) -> Checkpoint:
+        return self._recovery.make_round_end_checkpoint(self.run_id)
+
+    def _resume_from_round_end(self, checkpoint: Checkpoint) -> None:
+        super()._resume_from_round_end(checkpoint)
+        self._recovery.restore_finished_round(checkpoint)
+
     def _find_redo_request(self) -> tuple[int, Redo] | None:
         """Return (last round, request to repeat it); None if its decisions are unknown."""
         last = self.start.round - 1
@@ -448,9 +454,8 @@ class EdgeCluster(InnerNodeFollower):
 
     def finish_run(self) -> None:
         """Mark the run as finished, and delete the saved vote results, which no device needs."""
-        if self.notes_path is not None:
-            with suppress(OSError):
-                self.notes_path.unlink()
+        if self._checkpoints is not None:
+            self._checkpoints.remove_notes()
         super().finish_run()
 
 

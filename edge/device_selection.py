@@ -51,6 +51,9 @@ class DeviceSelector:
     Args:
         config: the resolved configuration, with `algorithm.selection`.
         edge: the edge's name.
+
+    Attributes:
+        observed: what `record_round` has noted of each device since the round's start.
     """
 
     def __init__(self, config: Config, edge: str) -> None:
@@ -60,7 +63,7 @@ class DeviceSelector:
         self._select = load_hook(config.algorithm.selection, SELECTION_KEY)
         # Fields of `CandidateDevice` by device: as of the round's start, and those observed since.
         self._known: dict[str, dict[str, Any]] = {}
-        self._observed: dict[str, dict[str, Any]] = {}
+        self.observed: dict[str, dict[str, Any]] = {}
 
     def select_devices(self, round_: int, names: Sequence[str]) -> set[int]:
         """Return the positions in `names` of the devices that take part in a round.
@@ -97,16 +100,16 @@ class DeviceSelector:
         self, round_: int, examples: Mapping[str, int], losses: Mapping[str, float]
     ) -> None:
         """Note the devices' samples, and the mean losses of those that voted, for later rounds."""
-        self._observed = {name: {"examples": count} for name, count in examples.items()}
+        self.observed = {name: {"examples": count} for name, count in examples.items()}
         for name, loss in losses.items():
             reported = loss if self._config.report_loss else None
-            self._observed.setdefault(name, {}).update(last_round=round_, loss=reported)
+            self.observed.setdefault(name, {}).update(last_round=round_, loss=reported)
 
     def begin_round(self, forgets: bool) -> None:
         """Let the recorded round count for selections; with `forgets`, discard all rounds."""
-        for name, fields in self._observed.items():
+        for name, fields in self.observed.items():
             self._known.setdefault(name, {}).update(fields)
-        self._observed = {}
+        self.observed = {}
         if forgets:
             self._known = {}
 
@@ -124,7 +127,7 @@ class DeviceSelector:
             self._known = json.loads(text)
         except ValueError as error:
             raise CheckpointError(f"its record for {SELECTION_KEY} is damaged: {error}") from None
-        self._observed = {}
+        self.observed = {}
 
     def _describe_device(self, name: str) -> CandidateDevice:
         link = self._config.links.of("device", name)

@@ -50,11 +50,11 @@ def make_inner_node(
         grid: the link to the node's children.
         send_progress: sends progress to the cloud.
         store: stores the node's checkpoints; None: no checkpoints.
-        record_round: see `EdgeCluster`; regions do not use it.
+        record_round: see `EdgeCluster` and `RegionNode`.
         executor: runs an edge's rounds with `overlap`; None: they run in the calling thread.
     """
     if config.tree.find(name).node.edges:
-        return RegionNode(name, grid, config, store)
+        return RegionNode(name, grid, config, store, record_round)
     cluster = EdgeCluster(name, grid, config, send_progress, store, record_round)
     if config.overlap.rounds:
         bases = store and store.make_sibling_store("cloud")

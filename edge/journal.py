@@ -23,6 +23,8 @@ class DecisionJournal:
 
     Attributes:
         round: the round's number.
+        electorate: see `set_electorate`.
+        opening_answer: the argument `answer`.
         step: the open step, from 1.
         decisions: the decisions of the closed steps.
         answered_steps: if late ballots count, the steps whose requests each device has answered, by
@@ -34,8 +36,8 @@ class DecisionJournal:
         self.step = 1
         self.decisions: list[bytes] = []
         self.answered_steps: dict[str, list[int]] = {}
-        self._electorate = electorate
-        self._opening_answer = answer
+        self.electorate = electorate
+        self.opening_answer = answer
         self._voters = b""
         self._keys: Sequence[pb.SignedKey] = ()
         self._requests: dict[tuple[int, bool], EncodedStepRequest] = {}
@@ -48,7 +50,7 @@ class DecisionJournal:
 
     def set_electorate(self, electorate: tuple[int, int, int]) -> None:
         """Update the devices' total weight, number and largest weight after a device has joined."""
-        self._electorate = electorate
+        self.electorate = electorate
         self._requests.clear()
 
     def set_voters(self, voters: bytes, keys: Sequence[pb.SignedKey]) -> None:
@@ -74,9 +76,9 @@ class DecisionJournal:
 
     def make_redo(self) -> Redo:
         """Return the message with which a device repeats the whole round."""
-        examples, devices, max_examples = self._electorate
+        examples, devices, max_examples = self.electorate
         # Devices never apply the last decision of a round: the next base includes its effect.
-        return Redo(examples, devices, self.decisions[:-1], self._opening_answer, max_examples)
+        return Redo(examples, devices, self.decisions[:-1], self.opening_answer, max_examples)
 
     def _build_request(
         self, after: int, is_first: bool, answered_steps: Sequence[int] = ()
@@ -87,8 +89,8 @@ class DecisionJournal:
         )
         if is_first:
             request.keys.extend(self._keys)
-            request.examples, request.devices, request.most_examples = self._electorate
-            request.opening = self._opening_answer
+            request.examples, request.devices, request.most_examples = self.electorate
+            request.opening = self.opening_answer
             request.answered_steps.extend(answered_steps)
         payload = sum(map(len, decisions)) + len(request.opening)
         return EncodedStepRequest(self.round, self.step, frames.encode_step_frame(request), payload)

@@ -13,7 +13,7 @@ import numpy as np
 
 from hierfl.algorithms.base import Step
 from hierfl.algorithms.schedule import decode_learning_rate
-from hierfl.checkpoint.state import Checkpoint, bytes_to_array, prefix_state_arrays
+from hierfl.checkpoint.state import Checkpoint, JsonValue, bytes_to_array, prefix_state_arrays
 from hierfl.checkpoint.store import RunCheckpoints
 from hierfl.edge.cluster_model import ClusterModel
 from hierfl.edge.device_selection import DeviceSelector
@@ -129,6 +129,39 @@ class ClusterRecovery:
         """Keep what is needed to repeat a round that has just ended."""
         self.journal = journal
         self.parent_opening = parent_opening
+
+    def make_round_end_checkpoint(self, run: str) -> Checkpoint:
+        """Return the state after the round of `keep_round`, with that round's journal."""
+        journal = self.journal
+        assert journal is not None, "a round has ended"
+        checkpoint = self.make_checkpoint(run, journal.round)
+        payloads = [journal.opening_answer, *journal.decisions]
+        arrays = {f"journal.{i}": bytes_to_array(payload) for i, payload in enumerate(payloads)}
+        values: dict[str, JsonValue] = {
+            "steps": len(journal.decisions),
+            "electorate": [*journal.electorate],
+            _ANSWERED_STEPS_FIELD: json.dumps(journal.answered_steps),
+        }
+        if self._selector is not None:
+            values["observed"] = json.dumps(self._selector.observed)
+        return replace(
+            checkpoint,
+            arrays={**checkpoint.arrays, **arrays},
+            values={**checkpoint.values, **values},
+        )
+
+    def restore_finished_round(self, checkpoint: Checkpoint) -> None:
+        """Restore what `make_round_end_checkpoint` has added to an ordinary checkpoint."""
+        examples, devices, max_examples = checkpoint.get_int_list("electorate")
+        electorate = examples, devices, max_examples
+        journal = DecisionJournal(checkpoint.round, electorate, checkpoint.get_bytes("journal.0"))
+        for step in range(1, checkpoint.get_value("steps", int) + 1):
+            journal.close_step(checkpoint.get_bytes(f"journal.{step}"))
+        journal.answered_steps = json.loads(checkpoint.get_value(_ANSWERED_STEPS_FIELD, str))
+        if self._selector is not None:
+            self._selector.observed = json.loads(checkpoint.get_value("observed", str))
+        self.journal = journal
+        self.has_trained = True
 
     def save_decisions(self, run: str, round_: int, files: RunCheckpoints | None) -> None:
         """Save a finished round's decisions, which a device needs if it and the edge restart."""

@@ -13,7 +13,7 @@ the run's model, they get w' itself as well.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -24,6 +24,7 @@ from hierfl.algorithms.base import Step
 from hierfl.algorithms.schedule import decode_learning_rate, encode_learning_rate
 from hierfl.checkpoint.state import Checkpoint, JsonValue, require_value
 from hierfl.checkpoint.store import CheckpointStore
+from hierfl.checkpoint.sync_rule import can_rounds_differ
 from hierfl.codecs import add_decoded, error_feedback
 from hierfl.config import Config
 from hierfl.edge.trained_model import TrainedWeights
@@ -48,11 +49,13 @@ from hierfl.protocol.vectors import (
 )
 from hierfl.rounds.adaptation import AdaptationPoller
 from hierfl.rounds.aggregation import WeightedMean
+from hierfl.rounds.coordinator import RoundCoordinator
 from hierfl.rounds.follower import InnerNodeFollower, decode_whole_model
 from hierfl.rounds.placer import make_placer
 from hierfl.rounds.runner import RoundRunner
 from hierfl.rounds.state import ParentState, RoundResult
 from hierfl.runs.participation import decode_absent_nodes, encode_absent_nodes
+from hierfl.runs.step_record import RoundRecord, StepVoters
 from hierfl.telemetry.tier_traffic import TierTraffic
 
 MAX_PLACEMENTS_PER_ROUND = 1 << 20
@@ -104,6 +107,8 @@ class RegionNode(InnerNodeFollower):
         grid: the link to the children.
         config: the federation's resolved configuration.
         store: stores the region's checkpoints; None: no checkpoints.
+        record_round: if timing can decide whose reports count, called with (run, record of these
+            children) after each round of the children; not without `store`.
 
     Attributes:
         placer: decides which device votes at which of the region's edges; None: each at its own.
@@ -115,13 +120,15 @@ class RegionNode(InnerNodeFollower):
         grid: BaseGrid,
         config: Config,
         store: CheckpointStore | None = None,
+        record_round: Callable[[str, RoundRecord], None] = lambda run, made: None,
     ) -> None:
         start = Step(config.seed, name, 0, 0, np.float32(0))
-        super().__init__(start, config.rounds_of(name), store)
+        super().__init__(start, config.rounds_of(name), store, can_rounds_differ(config))
         self.placer = make_placer(config, name, grid)
         self._adaptation = AdaptationPoller(config, grid)
         self._grid = grid
         self._config = config
+        self._record_round = record_round
         self._rounds_per_parent_round = config.tree.find(name).node.rounds
         self._child_rounds: RoundRunner | None = None  # holds the region's model
         self._base = np.empty(0, np.float32)  # the parent's base; never modified in place
@@ -300,6 +307,12 @@ class RegionNode(InnerNodeFollower):
             checkpoint, arrays=arrays, values={**checkpoint.values, "region": region_values}
         )
 
+    def _make_round_end_checkpoint(self) -> Checkpoint:
+        rounds = self._child_rounds
+        assert rounds is not None, "a round has ended"
+        faults = rounds.state.faults + self._grid.faults()
+        return self._to_checkpoint(rounds.state, rounds.count_own_traffic(), faults)
+
     def _restore_checkpoint(self, checkpoint: Checkpoint) -> Step:
         region_values: dict[str, Any] = require_value(checkpoint.values, "region", dict)
         layout = Layout.from_json(require_value(region_values, "layout", str))
@@ -376,6 +389,7 @@ class RegionNode(InnerNodeFollower):
             result = rounds.close_round(
                 WeightedMean().aggregate(rounds.state, rounds.collect_reports())
             )
+            self._record_reports(rounds.coordinator)
             self._round_totals.add(result, self._names_below)
             self._round_turnout.add_round(rounds.collect_turnouts())
             if rounds.state.round == end_round:
@@ -384,6 +398,14 @@ class RegionNode(InnerNodeFollower):
                 return replace(report, away=away, quantities=encode_quantities(result.quantities))
             rounds.advance_base(rounds.round_start)
             requests = rounds.open_round(self.start.lr)
+
+    def _record_reports(self, children: RoundCoordinator) -> None:
+        """Record for `hierfl replay` whose reports have counted, unless all always do."""
+        if self._saves_finished_rounds and self._checkpoints is not None:
+            names = self._grid.names
+            examples = {names[node]: children.acks[node].examples for node in children.reports}
+            record = RoundRecord(children.round, children.hash[:16], {1: StepVoters(examples)}, [])
+            self._record_round(self.run_id, record)
 
     def _make_report(self, rounds: RoundRunner, traffic: TierTraffic) -> Report:
         """Return the report, once the children's rounds are over.

@@ -405,23 +405,32 @@ class RunCheckpoints:
         """The path of the node's cache file, which is kept as long as the run's checkpoints."""
         return NodeFiles(self._folder, self._name).notes
 
-    def write_notes(self, checkpoint: Checkpoint) -> None:
-        """Write a cache of recomputable results to `notes_path`; unsynced, and may fail."""
+    def write_notes(self, checkpoint: Checkpoint, topic: str = "") -> None:
+        """Write results that the node can do without, a file per topic; unsynced, and may fail."""
         self._join_sync_thread()  # it uses the same temporary file
         parts = serialize_checkpoint(replace(checkpoint, node=self._name))
+        path = self._locate_notes(topic)
         with suppress(OSError):
-            replace_file(
-                self.notes_path, *parts, temporary=self._partial_path, durable=False, mode=0o600
-            )
+            replace_file(path, *parts, temporary=self._partial_path, durable=False, mode=0o600)
 
-    def read_notes(self) -> Checkpoint | None:
-        """Return the cache that `write_notes` wrote last; None if it is missing or damaged."""
+    def remove_notes(self, topic: str = "") -> None:
+        """Remove the notes on a topic, if there are any and the disk allows it."""
+        with suppress(OSError):
+            self._locate_notes(topic).unlink()
+
+    def read_notes(self, topic: str = "") -> Checkpoint | None:
+        """Return the last notes on a topic; None if they are missing or damaged."""
         with (
             suppress(OSError, CheckpointError, IncompatibleReleaseError),
-            _open_regular_file(self.notes_path) as file,
+            _open_regular_file(self._locate_notes(topic)) as file,
         ):
             return read_checkpoint(file)
         return None
+
+    def _locate_notes(self, topic: str) -> Path:
+        if not topic:
+            return self.notes_path
+        return self.notes_path.with_name(f"{self.notes_path.name}.{topic}")
 
     @property
     def _finished_path(self) -> Path:

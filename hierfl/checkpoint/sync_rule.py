@@ -11,6 +11,17 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.boards import list_gateways
 
 
+def can_rounds_differ(config: Config) -> bool:
+    """Return whether a repeated round can have another result, as timing decides who counts."""
+    return bool(
+        min(config.quorum.devices, config.quorum.edges) < 1
+        or config.tree.min_children
+        or config.moves_devices
+        or config.repeat is not None  # such a run resumes without the nodes that are missing
+        or config.algorithm.round_time is not None
+    )
+
+
 def can_sync_in_background(config: Config, name: str) -> bool:
     """Return whether a node may lose the checkpoint of a round that it has begun.
 
@@ -18,14 +29,7 @@ def can_sync_in_background(config: Config, name: str) -> bool:
     go back, and the repeated round must have the result that other nodes have already used.
     """
     tree = config.tree
-    may_differ = (
-        min(config.quorum.devices, config.quorum.edges) < 1
-        or tree.min_children
-        or config.moves_devices
-        or config.repeat is not None  # such a run resumes without the nodes that are missing
-        or config.algorithm.round_time is not None
-        or (name == CLOUD and config.cloud.strategy is not None)  # it may draw random numbers
-    )
+    has_strategy = name == CLOUD and config.cloud.strategy is not None  # it may draw random numbers
     cannot_go_back = (
         config.privacy is not None  # what a device has released must not be forgotten
         or config.overlap.rounds
@@ -37,4 +41,4 @@ def can_sync_in_background(config: Config, name: str) -> bool:
             for child in tree.children.get(name, ())
         )
     )
-    return not (may_differ or cannot_go_back)
+    return not (can_rounds_differ(config) or has_strategy or cannot_go_back)

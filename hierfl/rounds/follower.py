@@ -38,6 +38,7 @@ from hierfl.protocol.messages import (
 )
 from hierfl.protocol.placement import DevicePlacement
 from hierfl.protocol.vectors import hash_model, view_finite_vector
+from hierfl.rounds.finished_round import FINISHED_ROUND_NOTES, FinishedRound
 
 log = logging.getLogger(__name__)
 
@@ -362,12 +363,19 @@ class RoundFollower(ABC):
 class InnerNodeFollower(RoundFollower):
     """An edge or a region, which runs its parent's rounds with children of its own.
 
+    Args:
+        start, rounds, store: see `RoundFollower`.
+        saves_finished_rounds: whether a restarted process goes on from a `FinishedRound`.
+
     Attributes:
         abstaining: the reason for each device that did not vote in the last step, by name.
     """
 
-    def __init__(self, start: Step, rounds: int, store: CheckpointStore | None) -> None:
+    def __init__(
+        self, start: Step, rounds: int, store: CheckpointStore | None, saves_finished_rounds: bool
+    ) -> None:
         super().__init__(start, rounds, store)
+        self._saves_finished_rounds = saves_finished_rounds
         self.abstaining: dict[str, str] = {}
         self._ack: BaseAck | None = None  # once the children are at the base, too
         self._report: Report | None = None  # once the round is finished
@@ -398,7 +406,41 @@ class InnerNodeFollower(RoundFollower):
             self._is_ready = False
             self._report = self._train_round(parent_opening)
             self._wait_for_checkpoint()
+            self._save_finished_round(self._report)
         return self._report
+
+    def join_run(self, run: str) -> None:
+        """Join a run, at the end of the last checkpoint's round if that round was finished."""
+        has_joined = run == self.run_id
+        super().join_run(run)
+        if has_joined or self._checkpoints is None:
+            return
+        if (notes := self._checkpoints.read_notes(FINISHED_ROUND_NOTES)) is None:
+            return
+        finished = FinishedRound.from_checkpoint(notes)
+        if finished.round == self.start.round:
+            self._resume_from_round_end(finished.state)
+            self._ack = finished.ack
+            self._report = finished.report
+
+    def _save_finished_round(self, report: Report) -> None:
+        if self._saves_finished_rounds and self._checkpoints is not None:
+            assert self._ack is not None, "the children had the round's base"
+            state = self._make_round_end_checkpoint()
+            finished = FinishedRound(self.start.round, state, self._ack, report)
+            self._checkpoints.write_notes(finished.to_checkpoint(), FINISHED_ROUND_NOTES)
+
+    def _remove_finished_round(self) -> None:
+        if self._saves_finished_rounds and self._checkpoints is not None:
+            self._checkpoints.remove_notes(FINISHED_ROUND_NOTES)
+
+    def _restart_round(self, round_: int) -> bool:
+        self._remove_finished_round()
+        return super()._restart_round(round_)
+
+    def _write_checkpoint(self, checkpoint: Checkpoint) -> None:
+        super()._write_checkpoint(checkpoint)
+        self._remove_finished_round()  # only now, so that a kill leaves one of the two
 
     @property
     def _must_repeat(self) -> bool:
@@ -424,6 +466,14 @@ class InnerNodeFollower(RoundFollower):
         self._is_ready = False
         self._ack = self._report = None
         return start
+
+    @abstractmethod
+    def _make_round_end_checkpoint(self) -> Checkpoint:
+        """Return the state after the round that the node has just finished."""
+
+    def _resume_from_round_end(self, checkpoint: Checkpoint) -> None:
+        """Continue from the `_make_round_end_checkpoint` of the previous process."""
+        self._resume_from_checkpoint(checkpoint)
 
     @abstractmethod
     def _sync_children(self, evaluate: bool) -> BaseAck:

@@ -24,6 +24,9 @@ FIRST_CARD_SEED = 100_000
 FIRST_LATE_SEED = 200_000
 """From this seed on, some devices are slow, and their late ballots count."""
 
+FIRST_KILL_SEED = 300_000
+"""From this seed on, timing decides who counts, and nodes are killed."""
+
 _KEEP_BEST = {"keep_best": True, "prefer_best": True}
 _LATE_BALLOTS = {"devices": 0.6, "late": "count"}
 
@@ -99,6 +102,8 @@ def iter_links(parent: str, node: dict[str, Any]) -> Iterator[tuple[str, str]]:
 
 def draw_schedule(seed: int) -> Schedule:
     """Return the schedule of a seed."""
+    if seed >= FIRST_KILL_SEED:
+        return _draw_kill_schedule(seed)
     if seed >= FIRST_LATE_SEED:
         return _draw_late_schedule(seed)
     if seed >= FIRST_CARD_SEED:
@@ -220,6 +225,54 @@ def _draw_late_schedule(seed: int) -> Schedule:
         faults.append(Fault(kind, node, lasts_s, draw.randint(1, 3), delay_s, cut_from))
     delay_s = draw.choice([0.002, 0.1])
     return Schedule(topology, faults, seed, delay_s, is_deployed=True, rounds=5, slow_s=slow_s)
+
+
+def _draw_kill_schedule(seed: int) -> Schedule:
+    """Return a federation of unequal edges and devices, of which some are killed."""
+    draw = random.Random(seed)
+    edges = [make_edge("east", 3), make_edge("west", draw.choice([1, 3]))]
+    name = draw.choice(["ef-lion", "ef-lion", "hier-signsgd", "dc-hier-signsgd"])
+    algorithm = {"name": name, "lr": 0.3, "batch_size": 1, "edge_steps": draw.choice([3, 6])}
+    region = {"name": "region", "edges": edges, "rounds": draw.choice([1, 2])}
+    timed = {**algorithm, "round_time": "3s"}
+    recorded_features = [
+        {"quorum": _LATE_BALLOTS},
+        {"quorum": _LATE_BALLOTS, "edges": [region, make_edge("south", 1)]},
+        {"quorum": _LATE_BALLOTS, "algorithm": {**algorithm, "participation": 0.75}},
+        {"quorum": _LATE_BALLOTS, "algorithm": timed},
+        {
+            "quorum": _LATE_BALLOTS,
+            "algorithm": {**algorithm, "name": "hier-signsgd"},
+            "overlap": {"rounds": 1},
+            "data": {"partition": {"kind": "iid"}},
+        },
+        {"algorithm": timed},
+        {"algorithm": timed, "edges": [region, make_edge("south", 1)]},
+    ]
+    # Here a node can do work that leaves no record, so `replay` may differ after its warning.
+    features = [
+        *recorded_features,
+        {"quorum": {"devices": 0.6}},
+        {"quorum": {"devices": 0.6}, "algorithm": {**algorithm, "participation": 0.75}},
+        {"edges": [make_edge("east", 3, min_devices=2), edges[1]]},
+        {"quorum": {"edges": 0.5}},
+        {"quorum": {**_LATE_BALLOTS, "edges": 0.5}},
+        {"quorum": {"edges": 0.5}, "edges": [region]},
+        {"quorum": {"edges": 0.5}, "edges": [region, make_edge("south", 1)]},
+    ]
+    topology = {"edges": edges, "algorithm": algorithm, **features[seed % len(features)]}
+    links = [*iter_links("cloud", topology)]
+    parents = sorted({parent for _, parent in links})
+    devices = [child for child, _ in links if child not in parents]
+    slow_s = {device: draw.choice([0.2, 0.3, 0.3, 0.4, 1.3]) for device in devices}
+    faults = []
+    for _ in range(draw.choice([1, 2, 3])):
+        node = draw.choice(draw.choice([parents, parents, devices]))
+        delay_s = round(draw.uniform(0, 6), 3)
+        faults.append(Fault("kill", node, draw.choice([0.1, 3, 15]), draw.randint(1, 3), delay_s))
+    delay_s = draw.choice([0.002, 0.1])
+    schedule = Schedule(topology, faults, seed, delay_s, is_deployed=True, rounds=5, slow_s=slow_s)
+    return replace(schedule, must_replay=seed % len(features) < len(recorded_features))
 
 
 def _draw_project_keys(draw: random.Random, topology: dict[str, Any]) -> dict[str, Any]:

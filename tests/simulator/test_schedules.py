@@ -10,6 +10,7 @@ import pytest
 
 from tests.simulator.schedules import (
     FIRST_CARD_SEED,
+    FIRST_KILL_SEED,
     FIRST_LATE_SEED,
     FIRST_LONG_SEED,
     NAMED_SCHEDULES,
@@ -82,6 +83,13 @@ def test_power_cuts_on_slow_cards_keep_the_hash(count: int) -> None:
 @pytest.mark.parametrize("count", [18, pytest.param(300, marks=pytest.mark.schedules)])
 def test_late_ballots_with_faults(count: int) -> None:
     assert f"{count} schedules" in simulate(f"{FIRST_LATE_SEED}-{FIRST_LATE_SEED + count - 1}")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("count", [28, pytest.param(280, marks=pytest.mark.schedules)])
+def test_replays_after_kills(count: int) -> None:
+    assert f"{count} schedules" in simulate(f"{FIRST_KILL_SEED}-{FIRST_KILL_SEED + count - 1}")
 
 
 @pytest.mark.slow

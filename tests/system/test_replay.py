@@ -16,7 +16,7 @@ from hierfl.runs.step_record import RoundRecord, read_step_record
 from hierfl.runs.strict_json import REQUIRED_LINKS
 from tests.support.nodes.harness import TINY, hierfl, metrics, nodes, started, summary
 from tests.support.samples import device_tables as own
-from tests.support.waiting.events import line_with, wait_until
+from tests.support.waiting.events import LIMIT_S, line_with, wait_until
 
 pytestmark = pytest.mark.system
 
@@ -93,6 +93,67 @@ def test_a_run_whose_edges_kept_their_own_pace(tmp_path: Path) -> None:
         assert steps == [line["edge_steps"][edge] for line in metrics(tmp_path)]
     again = hierfl("replay", str(tmp_path), timeout=180)
     assert f"model {summary(tmp_path)['model_sha256']}: the same bits" in again.stdout, again.stderr
+
+
+EAST = "{name: east, devices: 3}"
+WEST = "{name: west, devices: 1}"
+HELD_TASK = """
+import time
+from pathlib import Path
+from hierfl import Classification
+
+class HeldTask(Classification):
+    def load(self, node):
+        self.is_held = node.name == "west-0"
+        self.gradients = iter(range(1, 10**9))
+        return super().load(node)
+
+    def loss(self, model, batch):
+        if self.is_held and model.training and next(self.gradients) == 11:
+            Path(__file__).with_name("is-held").touch()
+            while not Path(__file__).with_name("released").exists():
+                time.sleep(0.01)
+        return super().loss(model, batch)
+"""
+"""The device of west stops within a round, until the test releases it."""
+
+
+@pytest.mark.slow(cases=5)
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    ("killed", "keys"),
+    [
+        ("east", ["quorum={devices: 0.6, late: count}", "algorithm.participation=0.7"]),
+        ("east", ["quorum.devices=0.6"]),
+        ("east", ["algorithm.round_time=50ms"]),
+        ("cloud", ["algorithm.round_time=50ms"]),
+        (
+            "north",
+            ["algorithm.round_time=50ms", f"edges=[{{name: north, edges: [{EAST}]}}, {WEST}]"],
+        ),
+    ],
+)
+def test_a_kill_after_a_report_repeats_no_round(
+    tmp_path: Path, killed: str, keys: list[str]
+) -> None:
+    (tmp_path / "held.py").write_text(HELD_TASK)
+    out = tmp_path / "run"
+    common = [f"edges=[{EAST}, {WEST}]", "task=held:HeldTask", "algorithm.name=ef-lion"]
+    options = [f"--set={key}" for key in (*common, "algorithm.rounds=12", *keys)]
+    reporter = killed.replace("cloud", "east")
+    words = " cloud " if killed == "cloud" else f"--name {killed} "
+    with started("run", *TINY, *options, "--out", str(out), cwd=tmp_path) as run:
+        wait_until((tmp_path / "is-held").exists)
+        wait_until(lambda: any(out.glob(f"checkpoints/*/{reporter}.notes.finished")))
+        (pid,) = (pid for pid, command in nodes(out).items() if words in f"{command} ")
+        os.kill(pid, signal.SIGKILL)
+        (tmp_path / "released").touch()
+        _, errors = run.communicate(timeout=LIMIT_S)
+    assert run.returncode == 0, errors
+    (lines,) = (path.read_text().split() for path in out.glob("checkpoints/*/east.steps.jsonl"))
+    assert [json.loads(line)["round"] for line in lines] == [*range(1, 13)]
+    again = hierfl("replay", str(out), cwd=tmp_path)
+    assert f"model {summary(out)['model_sha256']}: the same bits" in again.stdout, again.stderr
 
 
 @pytest.mark.slow
