@@ -12,16 +12,20 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 
 from hierfl.config import CLOUD, Config
+from hierfl.config.features import AlgorithmTrait
 from hierfl.deploy.replay.grid import collect_participants
 from hierfl.membership.policy import count_needed_children
+from hierfl.planning.plan import find_run_setup
 from hierfl.runs.step_record import RoundRecord
 
 StepRecords = Mapping[str, Mapping[int, RoundRecord]]
+CountedReports = Mapping[str, Mapping[int, Collection[str]]]
 
 
 def iter_record_gaps(
     config: Config,
     records: StepRecords,
+    reported: CountedReports,
     absent: Mapping[int, Collection[str]],
     faults: Mapping[str, int],
 ) -> Iterator[str]:
@@ -30,12 +34,14 @@ def iter_record_gaps(
     Args:
         config: the run's configuration.
         records: the step records, by edge and round.
+        reported: the children whose reports counted, by round, of each parent that has a record.
         absent: the nodes that were absent, for each round of the cloud.
         faults: the counts of the summary.
     """
     has_restarts = bool(faults.get("restarts"))
     for edge, rounds in records.items():
-        yield from _iter_edge_gaps(config, edge, rounds, absent, faults)
+        yield from _iter_edge_gaps(config, edge, rounds, absent)
+        yield from _iter_parent_gaps(config, edge, reported, bool(faults.get("late")))
     if has_restarts or faults.get("reconnects") or config.failover is not None:
         yield from _iter_returning_devices(config, records, absent, has_restarts)
     for rounds in records.values():
@@ -49,7 +55,6 @@ def _iter_edge_gaps(
     edge: str,
     rounds: Mapping[int, RoundRecord],
     absent: Mapping[int, Collection[str]],
-    faults: Mapping[str, int],
 ) -> Iterator[str]:
     tree = config.tree
     parent = tree.parent_of(edge)
@@ -64,15 +69,25 @@ def _iter_edge_gaps(
         if edge in names and not is_undone and max(rounds, default=0) >= own_rounds[0]:
             yield f"{edge} may have worked on round {round_}, which ended without it"
     for record in rounds.values():
-        # A restarted edge repeats a round that has counted, with the devices that it has then.
+        # After a power cut, an edge may repeat a round that has counted; see `FinishedRound`.
         if record.has_other_attempt:
             yield f"{edge} has run its round {record.round} twice, with different votes"
-    if parent != CLOUD and config.failover is None:
-        if faults.get("late"):
-            yield f"replies were late, and {parent} does not record whose reports have counted"
-        # The cloud names an edge as absent only if it has missed all of these rounds.
-        if per_round > 1 and count_needed_children(config, parent) < len(tree.children[parent]):
-            yield f"{parent} can end one of its rounds without {edge}, and does not record that"
+
+
+def _iter_parent_gaps(
+    config: Config, edge: str, reported: CountedReports, has_late_replies: bool
+) -> Iterator[str]:
+    parent = config.tree.parent_of(edge)
+    siblings = len(config.tree.children[parent])
+    if config.failover is not None or count_needed_children(config, parent) == siblings:
+        return
+    if parent not in reported:
+        yield f"{parent} can end a round without {edge}, and its record is missing"
+    # The cloud names an edge as absent only if it has missed all of its region's rounds.
+    elif parent != CLOUD and any(edge not in names for names in reported[parent].values()):
+        yield f"{edge} may have worked on a round of {parent} that ended without it"
+    if has_late_replies and AlgorithmTrait.NEEDS_AVERAGE in find_run_setup(config).traits:
+        yield f"replies were late, and {parent} does not record whose gradients opened a round"
 
 
 def _iter_arrivals_between_rounds(rounds: Mapping[int, RoundRecord]) -> Iterator[str]:

@@ -245,30 +245,31 @@ class ReplayUpperTierGrid(RecordedGrid):
 
     Args:
         children: name to child, in the topology's order.
-        recorded: each child's records by round; a child without records is taken to have run the
-            rounds in which its report counted.
+        recorded: by child, the rounds whose base it got, and whether it ran them. Other children
+            are taken to have run the rounds in which their reports counted.
         reported: round -> the children whose reports counted; in other rounds, all reports counted.
     """
 
     def __init__(
         self,
         children: Mapping[str, RequestResponder],
-        recorded: Mapping[str, Mapping[int, RoundRecord]],
+        recorded: Mapping[str, Mapping[int, bool]],
         reported: Mapping[int, Collection[str]],
     ) -> None:
         self._recorded = {name: rounds for name, rounds in recorded.items() if name in children}
         self._reported = reported
         self._rounds = set(reported).union(*self._recorded.values())
-        super().__init__(children, {*recorded}.union(*reported.values()) if reported else None)
+        super().__init__(
+            children, {*self._recorded}.union(*reported.values()) if reported else None
+        )
 
     def get_participation(self, name: str, message: Message) -> Participation:
         round_ = parse_round(message)
         counted = name in self._reported.get(round_, [name])
         is_base = message.metadata.message_type == "train.base"
-        record = self._recorded[name].get(round_) if name in self._recorded else None
-        ran = bool(record and record.decisions) if name in self._recorded else counted
-        if round_ in self._rounds and not ran:
-            return Participation.LATE if record and is_base else Participation.NONE
+        own_rounds = self._recorded.get(name, {round_: True} if counted else {})
+        if round_ in self._rounds and not own_rounds.get(round_):
+            return Participation.LATE if round_ in own_rounds and is_base else Participation.NONE
         return Participation.IN_TIME if counted or is_base else Participation.LATE
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -106,7 +107,8 @@ class _RecordedRun:
         config: the configuration with which the run is replayed.
         folder: the run folder.
         records: the step records by edge and round; edges without a record are missing.
-        reported: by round, the cloud's children whose results were aggregated.
+        reported: by the cloud or region and by round, the children whose results were aggregated;
+            regions without a record are missing.
         placements: with `failover`, where the devices were, by the edges' parent and by round.
         absent: by round, the nodes whose work did not count.
     """
@@ -114,18 +116,22 @@ class _RecordedRun:
     config: Config
     folder: Path
     records: Mapping[str, Mapping[int, RoundRecord]]
-    reported: Mapping[int, list[str]]
+    reported: Mapping[str, Mapping[int, list[str]]]
     placements: Mapping[str, Mapping[int, PlacementRecord]]
     absent: Mapping[int, set[str]]
 
     @classmethod
     def from_folder(cls, config: Config, folder: Path) -> _RecordedRun:
-        """Read metrics.jsonl and the edges' step records."""
+        """Read metrics.jsonl, and the records of the edges and regions."""
         lines, _ = read_metrics(folder / RunFiles.METRICS)
-        reported = {line["round"]: line["quorum"] for line in lines if line.get("quorum")}
+        records = _read_step_records(config, folder)
+        reported = {CLOUD: {line["round"]: line["quorum"] for line in lines if line.get("quorum")}}
+        for region in records.keys() - config.tree.clusters.keys():
+            rounds = records.pop(region).items()
+            reported[region] = {number: [*made.initial_voters.examples] for number, made in rounds}
         placements = _read_placement_records(config, folder)
         absent = {line["round"]: {*get_line_columns(line).get("absent", ())} for line in lines}
-        return cls(config, folder, _read_step_records(config, folder), reported, placements, absent)
+        return cls(config, folder, records, reported, placements, absent)
 
     def collect_devices(self) -> set[str]:
         """Return the devices whose data are needed; print a note for each edge without a record.
@@ -135,8 +141,8 @@ class _RecordedRun:
         """
         tree = self.config.tree
         never_joined: set[str] = set()
-        if self.reported:
-            never_joined = set(tree.children[CLOUD]).difference(*self.reported.values())
+        if self.reported[CLOUD]:
+            never_joined = set(tree.children[CLOUD]).difference(*self.reported[CLOUD].values())
         for record in self.placements.get(CLOUD, {}).values():
             never_joined.intersection_update(record.missing)  # the others have received a base
         unrecorded = tree.clusters.keys() - self.records.keys() - never_joined
@@ -162,10 +168,23 @@ class _RecordedRun:
         """
         if parent in self.config.tree.clusters:
             return ReplayClusterGrid(children, self.records.get(parent, {}), devices)
-        reported = self.reported if parent == CLOUD else {}
+        reported = self.reported.get(parent, {})
         if parent in self.placements:
             return ReplayPlacedGrid(children, self.placements[parent], reported)
-        return ReplayUpperTierGrid(children, self.records, reported)
+        known = children.keys() & {*self.records, *self.reported}
+        recorded = {name: self._list_begun_rounds(name) for name in known}
+        return ReplayUpperTierGrid(children, recorded, reported)
+
+    def _list_begun_rounds(self, node: str) -> dict[int, bool]:
+        """Return the rounds whose base an edge or a region got, and whether it finished each."""
+        if node in self.config.tree.clusters:
+            records = self.records.get(node, {})
+            return {number: bool(made.decisions) for number, made in records.items()}
+        count = self.config.tree.find(node).node.rounds
+        finished = self.reported.get(node, {})
+        begun = {*finished}.union(*map(self._list_begun_rounds, self.config.tree.children[node]))
+        rounds = {math.ceil(number / count) for number in begun}
+        return {number: number * count in finished for number in rounds}
 
     def _assume_devices(self, edge: str) -> set[str]:
         """Return an edge's own devices that have voted in the rounds that its record lacks."""
@@ -220,7 +239,7 @@ def _repeat_rounds(run: _RecordedRun, devices: set[str], facts: Facts) -> str:
 @contextmanager
 def _warn_of_record_gap(run: _RecordedRun, faults: Mapping[str, int]) -> Iterator[None]:
     """Say beforehand if the records may not suffice, and blame that for a later difference."""
-    gaps = iter_record_gaps(run.config, run.records, run.absent, faults)
+    gaps = iter_record_gaps(run.config, run.records, run.reported, run.absent, faults)
     gap = "" if run.config.is_simulated else next(gaps, "")
     if gap:
         print(
@@ -368,17 +387,17 @@ def _restore_threads(config: Config, folder: Path, devices: set[str]) -> Config:
 
 
 def _read_step_records(config: Config, folder: Path) -> dict[str, dict[int, RoundRecord]]:
-    """Return the records of those edges that have one in the run folder.
+    """Return the records of those edges and regions that have one in the run folder.
 
     Raises:
         HierflError: if a record cannot be read.
     """
     records = _find_record_folder(folder)
     found = {}
-    for edge in config.tree.clusters:
-        path = NodeFiles(records, edge).step_record
+    for *_, node in config.tree.inner:
+        path = NodeFiles(records, node.name).step_record
         try:
-            found[edge] = read_step_record(path)
+            found[node.name] = read_step_record(path)
         except FileNotFoundError:
             continue
         except OSError as error:
