@@ -163,7 +163,7 @@ class _DeviceAdapter:
         if settings.round_time and device.replica.gradient_count:
             return device.replica.gradient_count
         steps = (device.start.round - 1) * settings.edge_steps * settings.participation
-        return max(1, round(steps * count_local_steps(device.algorithm)))
+        return max(1, round(steps * count_local_steps(device.algorithm, device.start.node)))
 
     def _note_progress(self, share: float) -> None:
         if self._worker.is_closed.is_set():

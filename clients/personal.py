@@ -96,7 +96,6 @@ class PersonalOptimizer:
         weights = self._model.personal()
         gradient = self._model.personal_gradient()
         settings = algorithm.settings
-        # The cloud decays only the shared parameters.
         if settings.weight_decay:
             weights *= np.float32(max(1 - float(at.lr) * settings.weight_decay, 0.0))
         if isinstance(algorithm, LocalSteps):
@@ -110,6 +109,10 @@ class PersonalOptimizer:
             edge.add(0, ballot)
             algorithm.apply(weights, edge.decide(local_step), local_step)
         self._model.set_personal(weights)
+
+    def restart(self) -> None:
+        """Forget earlier gradients; see `Algorithm.restart_optimizer`."""
+        self._algorithm.restart_optimizer(self._device_state)
 
     def _to_local_step(self, at: Step) -> Step:
         round_ = (at.round - 1) * self._steps + at.step

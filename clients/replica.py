@@ -13,6 +13,7 @@ from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.algorithms.base import (
     Abstention,
     Algorithm,
+    LearningRateFactors,
     LocalSteps,
     State,
     Step,
@@ -20,9 +21,13 @@ from hierfl.algorithms.base import (
     overrides_method,
 )
 from hierfl.algorithms.opening import get_round_opening
+from hierfl.algorithms.rates import scale_weight_updates
 from hierfl.algorithms.schedule import decode_learning_rate, encode_learning_rate
+from hierfl.algorithms.unequal_steps import compute_step_factor
+from hierfl.algorithms.weight_decay import decay_local_weights, decays_at_devices
 from hierfl.checkpoint.state import Checkpoint, bytes_to_array, prefix_state_arrays
 from hierfl.checkpoint.stored_vector import InMemoryVector, StoredVector
+from hierfl.clients.ballot_history import BallotHistory
 from hierfl.clients.personal import PersonalBuffers, PersonalOptimizer
 from hierfl.clients.trainer import GradientModel, GradientTrainer, Model, Trainer
 from hierfl.codecs import AnyCodec
@@ -39,6 +44,9 @@ from hierfl.protocol.vectors import (
 
 _TRAINER_ARRAY_NAME = "payload.trainer"
 """The name of the trainer's state in a checkpoint."""
+
+MAX_GRADIENTS_WITHOUT_LOSS = 100
+"""A device abstains if this many minibatches have all had the loss NaN, and its gradient is 0."""
 
 
 class BaseReplica(ABC):
@@ -61,6 +69,7 @@ class BaseReplica(ABC):
         self.gradient_count = 0
         self.trainer = trainer
         self._algorithm = algorithm
+        self._history = BallotHistory()
         self.reset_algorithm_state()
         self._downlink = downlink
         self._has_initial_weights = True  # the weights are those that the model was built with
@@ -121,6 +130,7 @@ class BaseReplica(ABC):
     def reset_algorithm_state(self) -> None:
         """Reset the algorithm state, such as the momentum, to its value before the first step."""
         self.state = self._move_to_compute_device(self._algorithm.device_state())
+        self._history = BallotHistory()
 
     def evaluate(self, metric: str, is_former: bool = False) -> bytes:
         """Evaluate the round's base model on the device's held-out samples; b"" if it has none.
@@ -177,9 +187,8 @@ class BaseReplica(ABC):
         if trainer := self.trainer.export_state():
             arrays[_TRAINER_ARRAY_NAME] = bytes_to_array(trainer)
         arrays |= prefix_state_arrays(_move_state_to_host(self.state))
-        return Checkpoint(
-            run, at.round, arrays, {"lr": encode_learning_rate(at.lr), "rests": rests}
-        )
+        values = {"lr": encode_learning_rate(at.lr), "rests": rests, **self._history.to_values()}
+        return Checkpoint(run, at.round, arrays, values)
 
     def add_mid_round_state(self, checkpoint: Checkpoint) -> Checkpoint:
         """Extend a checkpoint so that it has the round's base model and the current weights."""
@@ -209,6 +218,7 @@ class BaseReplica(ABC):
         weights = checkpoint.get_array("weights", np.float32, d) if "weights" in arrays else base
         lr = decode_learning_rate(checkpoint.get_value("lr", int))
         rests = checkpoint.get_value("rests", bool)
+        history = BallotHistory.from_checkpoint(checkpoint)
         self.trainer.restore_state(
             checkpoint.get_bytes(_TRAINER_ARRAY_NAME) if _TRAINER_ARRAY_NAME in arrays else b""
         )
@@ -217,6 +227,7 @@ class BaseReplica(ABC):
         self._has_initial_weights = False
         self.base = InMemoryVector(base)
         self.state = self._move_to_compute_device(state)
+        self._history = history
         self.hash = hash_model(base)
         self._model.set_buffers(buffers)
         self._model.weights[:] = weights
@@ -249,7 +260,7 @@ class ModelReplica(BaseReplica):
         super().__init__(trainer, algorithm, downlink)
         # By round and step: the unused generator for which a minibatch was prefetched.
         self._prefetch_rngs: dict[tuple[int, int], np.random.Generator] = {}
-        self._local_steps = count_local_steps(algorithm)
+        self._decays = bool(algorithm.settings.weight_decay) and decays_at_devices(algorithm)
         self._adjusts_gradients = (
             isinstance(algorithm, LocalSteps)
             and type(algorithm).adjust_gradient is not LocalSteps.adjust_gradient
@@ -291,8 +302,9 @@ class ModelReplica(BaseReplica):
     def compute_ballot(self, at: Step, is_last_step: bool) -> pb.Ballot:
         """Return the device's ballot (such as gradient signs) for a step, at the current weights.
 
-        If the gradient's norm or the loss is not finite, the device abstains, and its state is not
-        changed. Ballots made of larger gradients could overflow at the edge, which refuses them.
+        If the gradient's norm is not finite or the loss is infinite, the device abstains, and its
+        state is not changed. Ballots made of larger gradients could overflow at the edge, which
+        refuses them. A loss of NaN, as of a minibatch without labels, is only left out of the mean.
 
         Args:
             at: the step.
@@ -308,15 +320,18 @@ class ModelReplica(BaseReplica):
         return reply
 
     def _make_ballot(self, at: Step, is_last_step: bool) -> pb.Ballot:
-        if self._local_steps == 1:
-            ballot_and_loss = self._run_local_steps(at, self._model.weights)
+        if self._history.round < at.round - 1:
+            self._restart_optimizers(at)
+        steps = count_local_steps(self._algorithm, at.node)
+        if steps == 1:
+            ballot_and_loss = self._run_local_steps(at, steps, self._model.weights)
         else:
             # Local steps move the weights, but only decisions may change a replica. The algorithm
             # state is rolled back too if the device abstains.
             weights = self._model.weights.copy()
             state = _copy_state(self.state)
             try:
-                ballot_and_loss = self._run_local_steps(at, weights)
+                ballot_and_loss = self._run_local_steps(at, steps, weights)
             finally:
                 self._model.weights[:] = weights
             self.state = state if ballot_and_loss is None else self.state
@@ -328,7 +343,16 @@ class ModelReplica(BaseReplica):
             where = f"round {at.round}, step {at.step}"
             reply.abstains = f"its gradient of {where} is not finite, or its norm is above 1.8e19"
             return reply
-        reply.ballot, reply.loss = ballot_and_loss
+        ballot, loss = ballot_and_loss
+        if loss is None:  # the edge averages a number for each ballot
+            loss = self._history.loss
+        self._history = BallotHistory(at.round, self._history.ballots + 1, loss)
+        has_no_loss = loss is None and self._history.ballots * steps >= MAX_GRADIENTS_WITHOUT_LOSS
+        if has_no_loss and not to_host(self._model.gradient).any():
+            reply.abstains = "the loss of all its minibatches is NaN; check its labels and the loss"
+            return reply
+        reply.ballot = ballot
+        reply.loss = loss or 0.0
         if is_last_step:
             buffers = self._model.buffers()
             if self._personal_buffers is not None:
@@ -336,19 +360,32 @@ class ModelReplica(BaseReplica):
             reply.buffers = vector_to_bytes(buffers)
         return reply
 
+    def _restart_optimizers(self, at: Step) -> None:
+        self._algorithm.restart_optimizer(self.state)
+        if self._personal is not None:
+            self._personal.restart()
+        self._history = BallotHistory(at.round, 0, self._history.loss)
+
     def prefetch_minibatch(self, at: Step) -> None:
         """Make the minibatch of a step in advance."""
         rng = at.draw("minibatch")
         self.trainer.prefetch_minibatch(rng)
         self._prefetch_rngs = {(at.round, at.step): rng}
 
-    def _run_local_steps(self, at: Step, start: np.ndarray) -> tuple[bytes, float] | None:
-        """Return the algorithm's ballot and the mean loss, or None if something is not finite."""
-        steps = self._local_steps
+    def _run_local_steps(
+        self, at: Step, steps: int, start: np.ndarray
+    ) -> tuple[bytes, float | None] | None:
+        """Return the algorithm's ballot and the mean loss, or None if the device must abstain.
+
+        The mean loss is None if the loss of each minibatch is NaN.
+        """
         model = self._model
-        parameters = model.parameters
-        total = 0.0
+        losses = []
         rng = self._prefetch_rngs.pop((at.round, at.step), None) or at.draw("minibatch")
+        factor = compute_step_factor(self._algorithm, steps, self._history.ballots)
+        scaled = at
+        if factor != 1:
+            scaled = replace(at, lr=np.float32(at.lr * factor), step_factor=factor)
         model.enter()
         personal = self._personal
         for steps_left in reversed(range(steps)):
@@ -356,21 +393,41 @@ class ModelReplica(BaseReplica):
             self.gradient_count += 1
             gradient = move_to_device_of(self._reference_vector, model.gradient)
             if self._adjusts_gradients and isinstance(self._algorithm, LocalSteps):
-                current = to_host(parameters)
-                gradient = self._algorithm.adjust_gradient(self.state, gradient, current, start, at)
-            if not (math.isfinite(loss) and has_finite_norm(gradient)):
+                current = to_host(model.parameters)
+                gradient = self._algorithm.adjust_gradient(
+                    self.state, gradient, current, start, scaled
+                )
+            if math.isinf(loss) or not has_finite_norm(gradient):
                 return None
             if personal is not None:
                 if not personal.has_finite_gradient:
                     return None
                 personal.step(at)
-            total += loss
-            if steps_left and isinstance(self._algorithm, LocalSteps):
-                weights = move_to_device_of(self._reference_vector, parameters)
-                self._algorithm.local_step(self.state, weights, gradient, at)
-                if weights is not parameters:
-                    parameters[:] = move_to_device_of(parameters, weights)
-        return self._algorithm.ballot(self.state, gradient, at), total / steps
+            if not math.isnan(loss):
+                losses.append(loss)
+            if steps_left:
+                self._take_local_step(gradient, scaled)
+        if self._decays:  # on a copy, since the last step goes only into the ballot
+            weights = move_to_device_of(self._reference_vector, model.parameters).copy()
+            gradient = decay_local_weights(self._algorithm, self.state, weights, gradient, scaled)
+        mean_loss = sum(losses) / len(losses) if losses else None
+        return self._algorithm.ballot(self.state, gradient, scaled), mean_loss
+
+    def _take_local_step(self, gradient: np.ndarray, at: Step) -> None:
+        """Move the model's parameters, at no more than the round's rate; see `unequal_steps`."""
+        algorithm = self._algorithm
+        assert isinstance(algorithm, LocalSteps)
+        parameters = self._model.parameters
+        weights = move_to_device_of(self._reference_vector, parameters)
+        limit: LearningRateFactors = ()
+        if at.step_factor > 1:
+            limit = ((slice(None), np.float32(1 / at.step_factor)),)
+        with scale_weight_updates(weights, limit):
+            if self._decays:
+                gradient = decay_local_weights(algorithm, self.state, weights, gradient, at)
+            algorithm.local_step(self.state, weights, gradient, at)
+        if weights is not parameters:
+            parameters[:] = move_to_device_of(parameters, weights)
 
     @property
     def _reference_vector(self) -> np.ndarray:

@@ -14,6 +14,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.quantities import parse_delay_us, resolve_gradient_time_s
 from hierfl.planning.batch_sizes import FIXED_SAMPLES, ProcessWork
 from hierfl.planning.link_timing import parse_link_rate
+from hierfl.planning.local_steps import compute_relative_steps
 from hierfl.process.resources import count_usable_cores
 from hierfl.runs.work_history import RoundSeconds, WorkHistory
 from hierfl.tls.policy import is_loopback_address
@@ -172,12 +173,13 @@ def collect_simulated_work(config: Config, local_steps: int, summary: Summary) -
 
     Args:
         config: the run's configuration.
-        local_steps: the number of gradients for one ballot.
+        local_steps: the number of gradients for one ballot, in the mean over the devices.
         summary: the run's summary, for its bytes.
     """
     tree = config.tree
     devices = [name for name in tree.devices if name not in tree.later]
-    step_s = {name: local_steps * config.gradient_time_of(name) for name in devices}
+    shares = compute_relative_steps(config)
+    step_s = {name: shares[name] * local_steps * config.gradient_time_of(name) for name in devices}
     if not step_s or not all(step_s.values()):
         return None
     steps = _count_steps(config)

@@ -16,6 +16,7 @@ from benchmarks.time_to_score.recipes import Recipe
 from hierfl.config import Config
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.numerics.rng import make_keyed_generator
+from hierfl.planning.local_steps import resolve_local_steps
 from hierfl.planning.plan import make_lr_schedule
 
 LOCAL_MOMENTUM = 0.9
@@ -28,7 +29,7 @@ class LocalStepsClient(NumPyClient):
         self._name = name
         self._seed = config.seed
         self._schedule = make_lr_schedule(config)
-        self._steps = recipe.local_steps[DEVICES.index(name)]
+        self._steps = resolve_local_steps(config)[name]
         self._trainer = trainer
         trainer.batch_size = min(recipe.batch_sizes[DEVICES.index(name)], trainer.examples)
         self._weights = torch.from_numpy(trainer.model.weights)

@@ -76,7 +76,7 @@ def _format_by_device(values: Sequence[int]) -> str:
 
 
 def make_config(recipe: Recipe, seed: int, sets: Sequence[str] = ()) -> Config:
-    """Return a recipe's topology. Flower's clients take only its model, data and schedule."""
+    """Return a recipe's topology. Flower's clients take its model, data, schedule and steps."""
     algorithm: dict[str, Any] = {
         "name": recipe.algorithm,
         "lr": recipe.lr,
@@ -97,8 +97,10 @@ def make_config(recipe: Recipe, seed: int, sets: Sequence[str] = ()) -> Config:
     if recipe.counts_late_ballots:
         keys["quorum"] = {"devices": recipe.quorum, "late": "count"}
     if recipe.algorithm == FLOWER:
-        # With these keys, hierfl's own FedAvg computes Flower's models, which a test checks.
-        options = {"local_steps": recipe.local_steps[0], "local_optimizer": recipe.optimizer}
+        # With these keys and equal steps, hierfl's own FedAvg computes Flower's models, which a
+        # test checks. Unequal steps it would normalize, and Flower does not.
+        steps = dict(zip(DEVICES, recipe.local_steps, strict=True))
+        options = {"local_steps": steps, "local_optimizer": recipe.optimizer}
         algorithm.update(name="hier-fedavg", edge_steps=1, options=options)
         keys["data.max_examples"] = "unlimited"
         if recipe.momentum:

@@ -54,6 +54,7 @@ from hierfl.config import Config
 from hierfl.learning.runtime.dataset_sources import DATASET_SOURCES, find_dataset_folder
 from hierfl.learning.runtime.torch_settings import configure_torch
 from hierfl.link.network_meter import count_packet_bytes
+from hierfl.planning.local_steps import resolve_algorithm_options
 from hierfl.planning.plan import resolve_config
 from hierfl.report.plot import label_byte_ticks
 from hierfl.scaffold.training_settings import make_metered_algorithm
@@ -170,8 +171,10 @@ def measure_tuned(
     out: Path,
 ) -> list[Result]:
     """Search a method's settings, and return each seed's run with them."""
-    algorithm = hierfl.load_config(metered).algorithm
-    gradients = 2 * algorithm.rounds * algorithm.edge_steps * int(algorithm.options["local_steps"])
+    config = hierfl.load_config(metered)
+    algorithm = config.algorithm
+    local_steps = int(resolve_algorithm_options(config)["local_steps"])
+    gradients = 2 * algorithm.rounds * algorithm.edge_steps * local_steps
 
     def run(settings: TunedSettings, seed: int) -> Result:
         overrides = [

@@ -24,6 +24,7 @@ from hierfl.learning.training.evaluation import compute_metric_sums, compute_met
 from hierfl.learning.training.node_data import load_all_node_data
 from hierfl.learning.training.setup import make_trainer, prepare_evaluation_samples
 from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.planning.local_steps import resolve_algorithm_options
 from hierfl.planning.plan import make_lr_schedule
 from hierfl.process.ports import wait_until_listening
 
@@ -40,7 +41,7 @@ class AdamClient(NumPyClient):
 
     def __init__(self, trainer: DeviceTrainer, config: Config, number: int) -> None:
         self._trainer = trainer
-        self._steps = int(config.algorithm.options["local_steps"])
+        self._steps = int(resolve_algorithm_options(config)["local_steps"])
         self._schedule = make_lr_schedule(config)
         self._draws = np.random.default_rng([config.seed, number])
         self._weights = torch.from_numpy(trainer.model.weights)

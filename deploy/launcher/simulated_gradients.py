@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from hierfl.algorithms.base import count_local_steps
 from hierfl.clients.device import TrainingDevice
 from hierfl.config.quantities import resolve_gradient_time_s
 from hierfl.deploy.launcher.simulated_energy import BusyRecorder
@@ -33,6 +34,7 @@ class GradientTimer:
         name = device.start.node
         batch_size = min(config.algorithm.batch_size_of(name), device.replica.trainer.examples)
         self._gradient_s = resolve_gradient_time_s(config.speeds, name, batch_size)
+        self._local_steps = count_local_steps(device.algorithm, name)
         self._can_rest = config.algorithm.participation < 1 or bool(config.algorithm.selection)
         self._recorded_gradients = 0
         self._waited_gradients = 0
@@ -62,7 +64,7 @@ class GradientTimer:
         if self._wait_round != self._device.start.round:
             self._wait_round = self._device.start.round
             self._wait_s = sum(
-                other._gradient_s
+                other._gradient_s * (other._local_steps / self._local_steps)
                 for other in self._host
                 if other is not self and not other._device.round_state.rests
             )

@@ -56,8 +56,7 @@ class Settings:
         options: the keys under `algorithm.options`.
         uplink: the codec of the reports; None: the algorithm's default.
         air: the radio channel between the devices and their edge; None: a lossless link.
-        weight_decay: the parents of edges multiply the model by 1 - lr * weight_decay per step,
-            or per local step.
+        weight_decay: see the module `weight_decay`, which applies it.
         factors: (slice, factor) for each tensor whose learning rate is scaled; see
             `algorithm.lr_factors`.
         summed: with `secure-sum`, the largest number of ballots in a sum; 0: edges read ballots.
@@ -65,6 +64,8 @@ class Settings:
             that some tensors may have none.
         corrects_regions: whether drift is corrected between regions; see `region_drift`.
         counts_late_ballots: whether `quorum.late` is `count`; see `EdgeRound.add`.
+        device_steps: each device's number of local steps by name, if they are set by device. The
+            option `local_steps` is then their mean.
     """
 
     seed: int = 1
@@ -81,6 +82,7 @@ class Settings:
     largest_only: bool = False
     corrects_regions: bool = False
     counts_late_ballots: bool = False
+    device_steps: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -105,6 +107,8 @@ class Step:
             their position in `EdgeRound.add`; a device's index here is its `device`. Otherwise ().
         first_step: at a device, the step of its first ballot in the round. It is above 1 only with
             `quorum.late: count`, if the device has begun the round late.
+        step_factor: at a device with its own number of local steps, the factor by which its ballot
+            must be scaled; see `unequal_steps`. `lr` already has this factor. Otherwise 1.
     """
 
     seed: int
@@ -118,6 +122,7 @@ class Step:
     regrouped: bool = False
     participants: tuple[int, ...] = ()
     first_step: int = 1
+    step_factor: float = 1.0
 
     def draw(self, purpose: str) -> np.random.Generator:
         """Return a generator seeded by this seed, node, round and step, and by `purpose`."""
@@ -334,12 +339,7 @@ class Algorithm(ABC):
     def __init__(self, layout: Layout, settings: Settings) -> None:
         self.layout = layout
         self.settings = settings
-        defaults: dict[str, AlgorithmOptionValue] = {}
-        for kind in reversed(type(self).__mro__):
-            defaults |= vars(kind).get("option_defaults", {})
-        for name, default in self._replaceable_option_defaults.items():
-            defaults.setdefault(name, default)
-        if defaults:
+        if defaults := collect_option_defaults(type(self)):
             self.options: dict[str, Any] = read_options(settings.options, **defaults)
 
     # -- device ----------------------------------------------------------------------------------
@@ -410,6 +410,13 @@ class Algorithm(ABC):
                 end this is T - 1, because devices do not apply the last decision of a round.
         """
         return
+
+    def restart_optimizer(self, state: State) -> None:  # noqa: B027
+        """Reset what a device's state holds of earlier gradients, such as their momentum.
+
+        This is called before a device's first ballot after a round in which it had none, since
+        those gradients belong to an outdated model.
+        """
 
     def renew_device_state(self, state: State) -> None:  # noqa: B027
         """Reset what a device's state holds about its cluster; the device's own state stays.
@@ -530,10 +537,25 @@ class LocalSteps(ABC):
     """A mixin for algorithms whose devices take several local steps per message (ballot).
 
     Attributes:
-        local_steps: the number of gradients per ballot, at least 1.
+        local_steps: the number of gradients per ballot, at least 1; the devices' mean if they
+            differ, see `count_local_steps`.
+        local_momentum: the decay rate of a moving average of the gradients that starts at 0, if the
+            steps are proportional to one. It shortens the first steps; see `unequal_steps`.
+        decouples_weight_decay: whether weight decay goes to `add_local_change`, as in AdamW.
+            Otherwise it is added to the gradient, as in PyTorch's SGD.
     """
 
+    takes_unequal_steps: ClassVar[bool] = False
+    """Whether a ballot's size is proportional to `Step.lr` or `Step.step_factor`. The option
+    `local_steps` can then be set by device."""
+
     local_steps: int
+    local_momentum: float = 0.0
+    decouples_weight_decay: bool = False
+
+    def add_local_change(self, state: State, change: np.ndarray, at: Step) -> None:
+        """Add what is subtracted from the local weights, float32[d], to the next ballot."""
+        raise NotImplementedError
 
     def adjust_gradient(
         self, state: State, gradient: np.ndarray, weights: np.ndarray, start: np.ndarray, at: Step
@@ -565,9 +587,21 @@ class LocalSteps(ABC):
         """
 
 
-def count_local_steps(algorithm: Algorithm) -> int:
-    """Return how many gradients a device computes per ballot (message); usually 1."""
-    return algorithm.local_steps if isinstance(algorithm, LocalSteps) else 1
+def count_local_steps(algorithm: Algorithm, device: str = "") -> int:
+    """Return how many gradients a device computes per ballot; without a name, the devices' mean."""
+    if not isinstance(algorithm, LocalSteps):
+        return 1
+    return algorithm.settings.device_steps.get(device, algorithm.local_steps)
+
+
+def collect_option_defaults(algorithm_type: type[Algorithm]) -> dict[str, AlgorithmOptionValue]:
+    """Return the options of an algorithm and of its base classes, with their defaults."""
+    defaults: dict[str, AlgorithmOptionValue] = {}
+    for kind in reversed(algorithm_type.__mro__):
+        defaults |= vars(kind).get("option_defaults", {})
+    for name, default in algorithm_type._replaceable_option_defaults.items():
+        defaults.setdefault(name, default)
+    return defaults
 
 
 def overrides_method(algorithm: Algorithm | type[Algorithm], name: str) -> bool:

@@ -228,12 +228,9 @@ class SummedEFFedAvg(CommonScalesMixin, EFFedAvg):
         self.accumulate_local_step(state, gradient, at)
         return self.encode_residual(state, at)
 
-    def accumulate_local_step(self, state: State, gradient: np.ndarray, at: Step) -> np.ndarray:
-        """Return an optimizer step, and add it times the device's weight to the residual."""
-        before = state["residual"].copy()
-        step = super().accumulate_local_step(state, gradient, at)
-        state["residual"] = before + np.float32(at.weight) * step
-        return step
+    def add_local_change(self, state: State, change: np.ndarray, at: Step) -> None:
+        """Add what is subtracted from the local weights, times `at.weight`, to the residual."""
+        state["residual"] += np.float32(at.weight) * change
 
 
 SECURE_SUM_VARIANTS: dict[type[Algorithm], type[Algorithm]] = {

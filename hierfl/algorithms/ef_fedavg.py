@@ -38,7 +38,12 @@ import numpy as np
 from hierfl.algorithms import options
 from hierfl.algorithms.base import EdgeRound, LocalSteps, Settings, State, Step
 from hierfl.algorithms.ef_signsgd import EFSignRound, EFSignSGD
-from hierfl.algorithms.local_optimizers import OPTIMIZER_OPTION, make_local_optimizer
+from hierfl.algorithms.local_optimizers import (
+    OPTIMIZER_OPTION,
+    make_local_optimizer,
+    restart_local_optimizer,
+    takes_sgd_steps,
+)
 from hierfl.codecs import FactoredSign, error_feedback
 from hierfl.numerics.layout import Layout
 
@@ -64,6 +69,7 @@ class EFFedAvg(EFSignSGD, LocalSteps):
         "outer_momentum": 0.5,
     }
     _replaceable_option_defaults: ClassVar[Mapping[str, Any]] = {OPTIMIZER_OPTION: "sgd"}
+    takes_unequal_steps = True
 
     def __init__(self, layout: Layout, settings: Settings) -> None:
         super().__init__(layout, settings)
@@ -72,6 +78,10 @@ class EFFedAvg(EFSignSGD, LocalSteps):
         self.local_steps = self.options["local_steps"]
         # The name is mangled, since subclasses have optimizers of their own.
         self.__optimizer = make_local_optimizer(self)
+        if takes_sgd_steps(self, self.__optimizer):
+            self.local_momentum = settings.momentum
+        else:
+            self.decouples_weight_decay = True
         self.outer_momentum = np.float32(self.options["outer_momentum"])
 
     def make_codec(self, layout: Layout) -> FactoredSign:
@@ -96,8 +106,16 @@ class EFFedAvg(EFSignSGD, LocalSteps):
     def accumulate_local_step(self, state: State, gradient: np.ndarray, at: Step) -> np.ndarray:
         """Compute an optimizer step, add it to the residual, and return the step."""
         step = self.__optimizer.compute_step(state, gradient, at.lr)
-        state["residual"] += step
+        self.add_local_change(state, step, at)
         return step
+
+    def add_local_change(self, state: State, change: np.ndarray, at: Step) -> None:
+        """Add what is subtracted from the local weights to the state's `residual`."""
+        state["residual"] += change
+
+    def restart_optimizer(self, state: State) -> None:
+        """Make the built-in optimizer new."""
+        restart_local_optimizer(self.__optimizer, state)
 
     def apply(self, weights: np.ndarray, decision: bytes, at: Step) -> None:
         """Subtract the edge's decision (the cluster's update as scaled signs) from `weights`."""

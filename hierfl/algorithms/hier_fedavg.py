@@ -24,7 +24,12 @@ import numpy as np
 from hierfl.algorithms import options
 from hierfl.algorithms.base import LocalSteps, Settings, State, Step
 from hierfl.algorithms.hier_sgd import HierSGD, decode_float32
-from hierfl.algorithms.local_optimizers import OPTIMIZER_OPTION, make_local_optimizer
+from hierfl.algorithms.local_optimizers import (
+    OPTIMIZER_OPTION,
+    make_local_optimizer,
+    restart_local_optimizer,
+    takes_sgd_steps,
+)
 from hierfl.numerics.accelerator import to_host
 from hierfl.numerics.layout import Layout
 from hierfl.protocol.vectors import vector_to_bytes
@@ -46,6 +51,7 @@ class HierFedAvg(HierSGD, LocalSteps):
     lr: ClassVar[Mapping[str, float]] = {"default": 0.1}
     option_defaults: ClassVar[Mapping[str, Any]] = {"local_steps": 5}
     _replaceable_option_defaults: ClassVar[Mapping[str, Any]] = {OPTIMIZER_OPTION: "sgd"}
+    takes_unequal_steps = True
 
     def __init__(self, layout: Layout, settings: Settings) -> None:
         super().__init__(layout, settings)
@@ -53,6 +59,10 @@ class HierFedAvg(HierSGD, LocalSteps):
         self.local_steps = self.options["local_steps"]
         # The name is mangled, since subclasses have optimizers of their own.
         self.__optimizer = make_local_optimizer(self)
+        if takes_sgd_steps(self, self.__optimizer):
+            self.local_momentum = settings.momentum
+        else:
+            self.decouples_weight_decay = True
 
     def device_state(self) -> State:
         """Return a device's initial state: its optimizer's state, and no unsent model change."""
@@ -77,8 +87,16 @@ class HierFedAvg(HierSGD, LocalSteps):
     def accumulate_local_step(self, state: State, gradient: np.ndarray, at: Step) -> np.ndarray:
         """Compute an optimizer step, add it to the state's `moved`, and return the step."""
         step = self.__optimizer.compute_step(state, gradient, at.lr)
-        state["moved"] += step
+        self.add_local_change(state, step, at)
         return step
+
+    def add_local_change(self, state: State, change: np.ndarray, at: Step) -> None:
+        """Add what is subtracted from the local weights to the state's `moved`."""
+        state["moved"] += change
+
+    def restart_optimizer(self, state: State) -> None:
+        """Make the built-in optimizer new."""
+        restart_local_optimizer(self.__optimizer, state)
 
     def apply(self, weights: np.ndarray, decision: bytes, at: Step) -> None:
         """Subtract the edge's decision (the mean of the devices' local updates) from `weights`."""

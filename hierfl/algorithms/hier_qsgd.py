@@ -62,6 +62,11 @@ class HierQSGD(Algorithm):
         """Return a device's initial state: its momentum, float32[d]."""
         return {"momentum": np.zeros(self.layout.d, np.float32)}
 
+    def restart_optimizer(self, state: State) -> None:
+        """Set the momentum to 0."""
+        if "momentum" in state:  # a subclass may have another state
+            state["momentum"][:] = 0
+
     def ballot(self, state: State, gradient: np.ndarray, at: Step) -> bytes:
         """Update the device's momentum with the gradient, and return it quantized by QSGD."""
         momentum = state["momentum"]

@@ -59,6 +59,11 @@ class HierSGD(AveragingAlgorithm):
         """Return a device's initial state: its momentum, float32[d]."""
         return {"momentum": np.zeros(self.layout.d, np.float32)}
 
+    def restart_optimizer(self, state: State) -> None:
+        """Set the momentum to 0."""
+        if "momentum" in state:  # a subclass may have another state
+            state["momentum"][:] = 0
+
     def ballot(self, state: State, gradient: np.ndarray, at: Step) -> bytes:
         """Update the momentum with the gradient, and return the momentum as float32 bytes."""
         momentum = state["momentum"]

@@ -5,29 +5,30 @@ With the gradient g of the n-th step, the weights move by minus
     sgd:    lr m,                                                   m <- b1 m + (1 - b1) g
     adam:   lr m / (1 - b1^n) / (sqrt(v / (1 - b2^n)) + epsilon),   v <- b2 v + (1 - b2) g^2
 
-Adam follows Kingma and Ba 2015 (arXiv 1412.6980). A device keeps m, v and n for the whole run.
+Adam follows Kingma and Ba 2015 (arXiv 1412.6980). A device keeps m, v and n until it misses a
+round.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import cache
 from typing import Any
 
 import numpy as np
 
 from hierfl.algorithms import options
-from hierfl.algorithms.base import Algorithm, State
+from hierfl.algorithms.base import Algorithm, State, collect_option_defaults
 from hierfl.algorithms.mean import update_momentum
-
-log = logging.getLogger(__name__)
+from hierfl.errors import ConfigError
 
 OPTIMIZER_OPTION = "local_optimizer"
 """The key of `algorithm.options` that chooses the optimizer."""
 
 OPTIMIZER_NAMES = ("sgd", "adam")
+
+_OPTIMIZER_METHODS = ("device_state", "accumulate_local_step", "local_step")
+"""A subclass that has an Adam of its own overrides one of these."""
 
 ADAM_LR = 0.003
 """The default learning rate with `adam`."""
@@ -76,46 +77,76 @@ class LocalAdam:
         return step
 
 
+@dataclass(frozen=True)
+class _AmbiguousOptimizer(LocalSGD):
+    """The optimizer of a subclass whose option `local_optimizer: adam` may mean its own Adam."""
+
+    algorithm_name: str
+
+    def compute_step(self, state: State, gradient: np.ndarray, lr: np.float32) -> np.ndarray:
+        """Raise ConfigError: a subclass that has its own Adam does not need this step."""
+        raise ConfigError(
+            f"{options.OPTIONS_CONFIG_KEY}.{OPTIMIZER_OPTION}",
+            f"{self.algorithm_name} declares this option and has steps or state of its own, but "
+            "also takes its base class's steps, so adam can mean either optimizer",
+            "For the built-in Adam, remove the key from option_defaults, and set it in the "
+            "topology. If the option is your own, rename it.",
+        )
+
+
+def restart_local_optimizer(optimizer: LocalSGD | LocalAdam, state: State) -> None:
+    """Make an optimizer's part of a device's state new, in place."""
+    for name in optimizer.make_state(0).keys() & state.keys():
+        state[name][:] = 0
+
+
 def uses_local_adam(algorithm_type: type[Algorithm], given: Mapping[str, Any]) -> bool:
-    """Return whether `algorithm.options` choose the built-in Adam."""
-    return given.get(OPTIMIZER_OPTION) == "adam" and _has_built_in_option(algorithm_type)
+    """Return whether `algorithm.options` and their defaults choose the built-in Adam."""
+    if OPTIMIZER_OPTION not in algorithm_type._replaceable_option_defaults:
+        return False
+    name = {**collect_option_defaults(algorithm_type), **given}[OPTIMIZER_OPTION]
+    if _declares_option(algorithm_type) and _overrides(algorithm_type, *_OPTIMIZER_METHODS):
+        return False
+    return bool(name == "adam")
 
 
 def make_local_optimizer(algorithm: Algorithm) -> LocalSGD | LocalAdam:
     """Return the optimizer that an algorithm's options name, with its momentum as b1.
 
-    A subclass that declares `local_optimizer` in its `option_defaults` owns the option, and the
-    optimizer is then SGD.
+    A subclass that declares `local_optimizer` in its `option_defaults` can give it values of its
+    own, for which the optimizer is SGD.
 
     Raises:
         ConfigError: if there is no such optimizer.
     """
+    algorithm_type = type(algorithm)
     momentum = algorithm.settings.momentum
     name = algorithm.options[OPTIMIZER_OPTION]
-    if not _has_built_in_option(type(algorithm)):
-        if name == "adam":  # the subclass's author may expect the built-in Adam
-            _warn_of_own_option(type(algorithm).__name__)
-        return LocalSGD(momentum)
-    options.check_choice(OPTIMIZER_OPTION, name, OPTIMIZER_NAMES)
-    if name == "sgd":
-        return LocalSGD(momentum)
-    return LocalAdam(momentum)
+    if not _declares_option(algorithm_type):
+        options.check_choice(OPTIMIZER_OPTION, name, OPTIMIZER_NAMES)
+    if uses_local_adam(algorithm_type, algorithm.options):
+        return LocalAdam(momentum)
+    if name == "adam":
+        return _AmbiguousOptimizer(momentum, algorithm_type.__name__)
+    return LocalSGD(momentum)
 
 
-def _has_built_in_option(algorithm_type: type[Algorithm]) -> bool:
-    """Return whether `local_optimizer` is hierfl's own option, and not a subclass's option."""
-    is_declared = any(
+def takes_sgd_steps(algorithm: Algorithm, optimizer: LocalSGD | LocalAdam) -> bool:
+    """Return whether an algorithm's local steps are those of the built-in SGD."""
+    is_replaced = _overrides(type(algorithm), "accumulate_local_step")
+    return isinstance(optimizer, LocalSGD) and not is_replaced
+
+
+def _declares_option(algorithm_type: type[Algorithm]) -> bool:
+    return any(
         OPTIMIZER_OPTION in vars(ancestor).get("option_defaults", {})
         for ancestor in algorithm_type.__mro__
     )
-    return OPTIMIZER_OPTION in algorithm_type._replaceable_option_defaults and not is_declared
 
 
-@cache  # once in a process
-def _warn_of_own_option(algorithm_name: str) -> None:
-    log.warning(
-        "%s declares the option local_optimizer, so its base class takes steps of SGD, also with "
-        "the value adam. If the option is your own, rename it. For the built-in Adam, remove it "
-        "from option_defaults, and set algorithm.options.local_optimizer: adam.",
-        algorithm_name,
+def _overrides(algorithm_type: type[Algorithm], *methods: str) -> bool:
+    """Return whether a user's class among an algorithm's classes defines one of the methods."""
+    return any(
+        not ancestor.__module__.startswith("hierfl.") and vars(ancestor).keys() & methods
+        for ancestor in algorithm_type.__mro__
     )

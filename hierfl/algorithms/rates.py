@@ -89,12 +89,12 @@ class _RateFactorsMixin(Algorithm):
 
     def apply(self, weights: np.ndarray, decision: bytes, at: Step) -> None:
         inner: Any = super()
-        with _scale_weight_updates(weights, self.settings.factors):
+        with scale_weight_updates(weights, self.settings.factors):
             inner.apply(weights, decision, at)
 
     def local_step(self, state: State, weights: np.ndarray, gradient: np.ndarray, at: Step) -> None:
         inner: Any = super()
-        with _scale_weight_updates(weights, self.settings.factors):
+        with scale_weight_updates(weights, self.settings.factors):
             inner.local_step(state, weights, gradient, at)
 
     def learn(self, state: State, own: np.ndarray, change: np.ndarray, at: Step) -> None:
@@ -116,7 +116,7 @@ class _RateFactorsMixin(Algorithm):
 
 
 @contextmanager
-def _scale_weight_updates(weights: np.ndarray, factors: LearningRateFactors) -> Iterator[None]:
+def scale_weight_updates(weights: np.ndarray, factors: LearningRateFactors) -> Iterator[None]:
     """Scale the weight updates made in the `with` block, using exactly rounded operations."""
     before = [weights[tensor_slice].copy() for tensor_slice, _ in factors]
     yield

@@ -26,7 +26,7 @@ import numpy as np
 
 from hierfl.algorithms import options
 from hierfl.algorithms.base import EdgeRound, LocalSteps, PayloadLengths, Settings, State, Step
-from hierfl.algorithms.local_optimizers import LocalAdam
+from hierfl.algorithms.local_optimizers import LocalAdam, restart_local_optimizer
 from hierfl.algorithms.mean import (
     MAX_BALLOT_MAGNITUDE,
     AveragingAlgorithm,
@@ -60,6 +60,8 @@ class SparseLoCo(AveragingAlgorithm, LocalSteps):
 
     lr: ClassVar[Mapping[str, float]] = {"default": 0.001}
     even_steps = True
+    takes_unequal_steps = True
+    decouples_weight_decay = True
     downlink = "topk-2bit"
     uplink = "topk-2bit"
     option_defaults: ClassVar[Mapping[str, Any]] = {
@@ -102,8 +104,16 @@ class SparseLoCo(AveragingAlgorithm, LocalSteps):
     def _take_adam_step(self, state: State, gradient: np.ndarray, at: Step) -> np.ndarray:
         """Return a step of Adam, and add it to the state's `moved`."""
         step = _ADAM.compute_step(state, gradient, at.lr)
-        state["moved"] += step
+        self.add_local_change(state, step, at)
         return step
+
+    def add_local_change(self, state: State, change: np.ndarray, at: Step) -> None:
+        """Add what is subtracted from the local weights to the state's `moved`."""
+        state["moved"] += change
+
+    def restart_optimizer(self, state: State) -> None:
+        """Make Adam new."""
+        restart_local_optimizer(_ADAM, state)
 
     def apply(self, weights: np.ndarray, decision: bytes, at: Step) -> None:
         """Subtract the mean of the devices' sparse updates in `decision` from the weights."""

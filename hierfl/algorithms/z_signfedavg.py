@@ -50,6 +50,7 @@ class ZSignFedAvg(MeanVoteAlgorithm, LocalSteps):
     lr: ClassVar[Mapping[str, float]] = {"default": 0.1}
     sign_votes = False  # a ballot depends on several gradients
     even_steps = False
+    takes_unequal_steps = True
     option_defaults: ClassVar[Mapping[str, Any]] = {
         "local_steps": 5,
         "noise": "normal",
@@ -77,6 +78,7 @@ class ZSignFedAvg(MeanVoteAlgorithm, LocalSteps):
     def ballot(self, state: State, gradient: np.ndarray, at: Step) -> bytes:
         """Return the packed signs of the gradients' sum plus noise."""
         total = state["sum"] + gradient
+        total *= np.float32(at.step_factor)
         noise = move_to_device_of(total, self.sigma * self._draw_noise(at.draw("noise")))
         noise *= total != 0
         state["sum"][:] = 0

@@ -24,7 +24,7 @@ from hierfl.config.conflicts import KEYS_REPLACED_BY_APP, check_key_conflicts
 from hierfl.config.data_section import Data
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.nodes import Cloud, Edge
-from hierfl.config.quantities import parse_speed, resolve_gradient_time_s
+from hierfl.config.quantities import iter_device_values, parse_speed, resolve_gradient_time_s
 from hierfl.config.sections import (
     Algorithm,
     App,
@@ -232,7 +232,7 @@ class Config(ConfigSection):
     def _check_consistency(self, info: ValidationInfo) -> Config:
         _check_tree(self)
         _check_named_nodes(self)
-        _check_batch_sizes(self)
+        _check_counts_by_device(self)
         check_board_names(self.tree)
         if (info.context or {}).get(CHECKS_CONFLICTS, True):
             check_key_conflicts(self)
@@ -387,10 +387,17 @@ class Config(ConfigSection):
         return resolve_gradient_time_s(self.speeds, device, self.algorithm.batch_size_of(device))
 
     @property
-    def unmatched_batch_patterns(self) -> list[str]:
-        """The names and patterns in `algorithm.batch_size` that match no device."""
-        sizes = self.algorithm.batch_size
-        return [] if isinstance(sizes, int) else _find_unmatched_patterns(sizes, self.tree.devices)
+    def counts_by_device(self) -> dict[str, dict[str, int]]:
+        """The settings of `algorithm` that have numbers by name or pattern, by dotted key."""
+        settings = {
+            "algorithm.batch_size": self.algorithm.batch_size,
+            "algorithm.options.local_steps": self.algorithm.options.get("local_steps"),
+        }
+        return {key: value for key, value in settings.items() if isinstance(value, dict)}
+
+    def find_unmatched_patterns(self, patterns: Iterable[str]) -> list[str]:
+        """Return the names and patterns that match no device."""
+        return _find_unmatched_patterns(patterns, self.tree.devices)
 
     def quorum_of(self, parent: str) -> float:
         """Return the share of a parent's children that must answer in a step or a round."""
@@ -537,21 +544,18 @@ def _check_named_nodes(config: Config) -> None:
             raise make_validation_error(f"speeds: {error}") from None
 
 
-def _check_batch_sizes(config: Config) -> None:
-    """Check that each device has one batch size and, unless devices may join, each key a device."""
-    if isinstance(config.algorithm.batch_size, int):
-        return
+def _check_counts_by_device(config: Config) -> None:
+    """Check that each device has one number and, unless devices may join, each key a device."""
     tree = config.tree
-    if not tree.later:
-        unmatched = [
-            (f"algorithm.batch_size.{key}", key) for key in config.unmatched_batch_patterns
-        ]
-        check_names_known("device", unmatched, tree.devices)
-    for device in tree.devices:
-        try:
-            config.algorithm.batch_size_of(device)
-        except ValueError as error:
-            raise make_validation_error(f"algorithm.batch_size: {error}") from None
+    for key, counts in config.counts_by_device.items():
+        if not tree.later:
+            unmatched = [(f"{key}.{name}", name) for name in config.find_unmatched_patterns(counts)]
+            check_names_known("device", unmatched, tree.devices)
+        for device in tree.devices:
+            try:
+                next(iter_device_values(counts, device, int), None)
+            except ValueError as error:
+                raise make_validation_error(f"{key}: {error}") from None
 
 
 def _pair_keys_with_names(

@@ -18,6 +18,7 @@ from hierfl.config.quantities import iter_device_values, parse_duration_s
 from hierfl.config.types import (
     MAX_WATTS,
     Address,
+    AlgorithmOptions,
     BatchSizeSetting,
     BitRateText,
     Bool,
@@ -161,12 +162,14 @@ class Algorithm(ConfigSection):
             the whole model, as in their papers, and some parameters may never change; with
             `false`, a quarter of the coordinates sent is divided among all parameters.
         clip: the maximum norm of a device's gradient; larger gradients are scaled down.
-        weight_decay: decoupled, as in AdamW, but applied once at the end of a round: after n steps
-            or local steps, it multiplies the round's first model by (1 - lr * weight_decay)^n.
+        weight_decay: as in PyTorch's SGD, or with Adam as in AdamW, in each step or local step. If
+            steps are signs, it is applied at the end of a round: after n steps, it multiplies the
+            round's first model by (1 - lr * weight_decay)^n.
         warmup: the number of rounds at the start during which the learning rate rises.
         lr_factors: factors of the learning rate for the parameters whose names match a pattern,
             such as `{"head.*": 10}`.
-        options: options that are specific to the algorithm.
+        options: options that are specific to the algorithm. `local_steps` can have numbers by name
+            or pattern like `batch_size`; a device without either has the default.
     """
 
     name: NonEmptyText = "hier-signsgd"
@@ -186,7 +189,7 @@ class Algorithm(ConfigSection):
     weight_decay: Annotated[Float, Field(ge=0)] = 0.0
     warmup: Annotated[Int, Field(ge=0)] = 0
     lr_factors: dict[NonEmptyText, Annotated[Float, Field(gt=0)]] = Field(default_factory=dict)
-    options: dict[str, OptionValue] = Field(default_factory=dict)
+    options: AlgorithmOptions = Field(default_factory=dict)
 
     def batch_size_of(self, device: str) -> int:
         """Return the number of samples in a device's minibatch, if the device has that many.
@@ -198,6 +201,16 @@ class Algorithm(ConfigSection):
         if isinstance(self.batch_size, int):
             return self.batch_size
         return next(iter_device_values(self.batch_size, device, int), DEFAULT_BATCH_SIZE)
+
+    @property
+    def local_steps_by_pattern(self) -> dict[str, int]:
+        """The option `local_steps` if it has numbers by name or pattern; otherwise {}."""
+        steps = self.options.get("local_steps")
+        return steps if isinstance(steps, dict) else {}
+
+    def local_steps_of(self, device: str) -> int | None:
+        """Return a device's number in `local_steps_by_pattern`; None if no key matches."""
+        return next(iter_device_values(self.local_steps_by_pattern, device, int), None)
 
     @property
     def min_batch_size(self) -> int:

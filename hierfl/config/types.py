@@ -147,20 +147,35 @@ ThreadsSetting = Annotated[ThreadCount | dict[str, ThreadCount], BeforeValidator
 """One number of threads for all nodes, or a number for each node by name."""
 
 
-_BatchSize = Annotated[int, Field(ge=1), Strict(), AfterValidator(_validate_int64)]
-_BatchSizesByDevice = Annotated[dict[NonEmptyText, _BatchSize], AfterValidator(check_not_empty)]
+_Count = Annotated[int, Field(ge=1), Strict(), AfterValidator(_validate_int64)]
+_CountsByDevice = Annotated[dict[NonEmptyText, _Count], AfterValidator(check_not_empty)]
 
 
 def _validate_batch_sizes(value: Any) -> Any:
     """Validate a value as a mapping or as a number alone, so that it has one error and not two."""
-    kind: Any = _BatchSizesByDevice if isinstance(value, dict) else _BatchSize
+    kind: Any = _CountsByDevice if isinstance(value, dict) else _Count
     return TypeAdapter(kind).validate_python(value)
 
 
-BatchSizeSetting = Annotated[
-    _BatchSize | _BatchSizesByDevice, BeforeValidator(_validate_batch_sizes)
-]
+BatchSizeSetting = Annotated[_Count | _CountsByDevice, BeforeValidator(_validate_batch_sizes)]
 """One batch size for all devices, or batch sizes by name or pattern."""
+
+
+def _validate_algorithm_options(value: Any) -> Any:
+    """Validate each option as one kind, so that it has one error and not several."""
+    if isinstance(value, dict):
+        scalars = dict(value)
+        if isinstance(value.get("local_steps"), dict):
+            steps = {"local_steps": scalars.pop("local_steps")}
+            TypeAdapter(dict[str, _CountsByDevice]).validate_python(steps)
+        TypeAdapter(dict[str, OptionValue]).validate_python(scalars)
+    return value
+
+
+AlgorithmOptions = Annotated[
+    dict[str, OptionValue | _CountsByDevice], BeforeValidator(_validate_algorithm_options)
+]
+"""Scalars by name; `local_steps` can also have numbers by name or pattern."""
 
 
 def get_spec_name(spec: str | dict[str, dict[str, Any]]) -> str:

@@ -74,6 +74,9 @@ def _migrate_to_format_4(header: dict[str, Any]) -> None:
     if isinstance(region := header.get("facts", {}).get("region"), dict):
         # The first releases did not count a region's steps and absent nodes.
         header["facts"] = header["facts"] | {"region": {"steps": 0, "absent": ""} | region}
+    if "rests" in header.get("facts", {}):  # a device, whose optimizer goes on as it is
+        history = {"ballot_round": header["round"] - 1, "ballots": 0, "ballot_loss": None}
+        header["facts"] = history | header["facts"]
     values = {_rename_key(key): value for key, value in header["config"].items()}
     if not values:  # the notes of a node have no settings
         return

@@ -1,17 +1,16 @@
 """Migrates the state of a device's local optimizer in a checkpoint.
 
-Up to checkpoint format 3, a user's algorithm that declared the option `local_optimizer` without
-reading it could get the built-in Adam. Today the declaration makes the option its own, and its base
-class takes steps of SGD. Without SGD's state, the device would lose its whole checkpoint, with its
-personal parameters.
+Up to checkpoint format 3, other rules decided whether a user's algorithm that declares the option
+`local_optimizer` gets the built-in Adam or SGD. Without the state of today's optimizer, the device
+would lose its whole checkpoint, with its personal parameters.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
-Array = TypeVar("Array")
+import numpy as np
 
 _STATE_PREFIXES = ("state.", "personal.device.")
 """The prefixes of the names of a device's state, for shared and for personal parameters."""
@@ -20,12 +19,12 @@ _ADAM_PARTS = ("first", "second", "steps")
 
 
 def migrate_optimizer_states(
-    arrays: Mapping[str, Array], settings: Mapping[str, Any], stored_format: int
-) -> dict[str, Array]:
-    """Return a checkpoint's arrays, with SGD's momentum where a user's state of Adam lacks one.
+    arrays: Mapping[str, np.ndarray], settings: Mapping[str, Any], stored_format: int
+) -> dict[str, np.ndarray]:
+    """Return a checkpoint's arrays, with the states of both optimizers if a user's has one.
 
-    Adam's first moment has the formula of that momentum. An algorithm takes only the arrays that it
-    knows, so one that goes on with Adam is not affected.
+    Adam's first moment has the formula of SGD's momentum, and Adam starts anew. An algorithm takes
+    only the arrays that it knows, so one that keeps its optimizer is not affected.
 
     Args:
         arrays: the checkpoint's arrays by name.
@@ -38,4 +37,8 @@ def migrate_optimizer_states(
         for prefix in _STATE_PREFIXES:
             if all(prefix + part in arrays for part in _ADAM_PARTS):
                 migrated.setdefault(f"{prefix}momentum", arrays[f"{prefix}first"])
+            elif (momentum := arrays.get(f"{prefix}momentum")) is not None:
+                migrated.setdefault(f"{prefix}first", np.zeros_like(momentum))
+                migrated.setdefault(f"{prefix}second", np.zeros_like(momentum))
+                migrated.setdefault(f"{prefix}steps", np.zeros(1, np.int64))
     return migrated

@@ -6,16 +6,19 @@ from collections import defaultdict
 
 from hierfl.config import Config
 from hierfl.numerics.client_sampling import count_participants
+from hierfl.planning.local_steps import compute_relative_steps
 
 
 def compute_gradient_waits_s(config: Config) -> dict[str, float]:
     """Return the mean seconds until each device has a gradient, by `speeds` and `hosts`.
 
     The devices of a host compute one after the other and send their votes together, so each also
-    waits for the gradients of the others that are drawn for the round.
+    waits for the gradients of the others that are drawn for the round. With unequal local steps,
+    a time is that of a ballot, divided by the mean number of steps.
     """
     tree = config.tree
-    own = {name: config.gradient_time_of(name) for name in tree.devices}
+    steps = compute_relative_steps(config)
+    own = {name: steps[name] * config.gradient_time_of(name) for name in tree.devices}
     sizes = {edge: len(devices) for edge, devices in tree.clusters.items()}
     drawn = {
         edge: count_participants(config.algorithm.participation, size)

@@ -42,6 +42,7 @@ from hierfl.planning.ballot_hooks import load_attack, load_channel
 from hierfl.planning.ballot_sums import count_masked_ballot_bytes
 from hierfl.planning.hooks import load_hook
 from hierfl.planning.late_ballot_notes import describe_needless_late_ballots
+from hierfl.planning.local_steps import resolve_algorithm_options, resolve_local_steps
 from hierfl.planning.mobility import MAX_PLACEMENT_BYTES_PER_DEVICE, load_move_plan
 from hierfl.planning.privacy import resolve_privacy_noise
 from hierfl.planning.simulation_notes import describe_simulation_gaps
@@ -233,7 +234,8 @@ def _make_algorithm(config: Config, layout: Layout, ballots: int) -> Algorithm:
         participation=config.algorithm.participation,
         tie=config.algorithm.tie,
         largest_only=config.algorithm.largest_only,
-        options=config.algorithm.options,
+        options=resolve_algorithm_options(config),
+        device_steps=resolve_local_steps(config),
         uplink=_make_uplink_codec(config, algorithm_type, layout),
         air=RadioChannel(**config.channel.model_dump(exclude_none=True))
         if config.channel and config.channel.averages
@@ -363,11 +365,12 @@ def collect_config_notes(config: Config, steepness: float) -> list[str]:
         lines.append("speeds: ignored, as processes run in real time; runtime: memory simulates it")
     lines += describe_simulation_gaps(config)
     lines.append(describe_needless_late_ballots(config))
-    if unmatched := config.unmatched_batch_patterns:
-        lines.append(
-            f"algorithm.batch_size: no device matches {join_names(unmatched)}; a device that joins "
-            "takes a free name of the topology, and the batch size for that name"
-        )
+    for key, counts in config.counts_by_device.items():
+        if unmatched := config.find_unmatched_patterns(counts):
+            lines.append(
+                f"{key}: no device matches {join_names(unmatched)}; a device that joins takes a "
+                "free name of the topology, and the number for that name"
+            )
     if config.is_masked and config.data.is_own:
         lines.append("weights: equal, as devices do not reveal their number of samples")
     try:

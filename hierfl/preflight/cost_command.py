@@ -15,6 +15,7 @@ from hierfl.config import Config
 from hierfl.config.quantities import parse_bit_rate, parse_delay_us
 from hierfl.errors import ConfigError
 from hierfl.planning.gradient_times import compute_gradient_waits_s
+from hierfl.planning.local_steps import compute_relative_steps
 from hierfl.planning.plan import make_plan
 from hierfl.planning.simulation_notes import describe_plan_gaps
 from hierfl.preflight.cost import (
@@ -52,7 +53,7 @@ def read_scenario(
     if edges is not None and edges > device_count:
         raise ConfigError("--edges", f"{edges:,} edges are more than {device_count:,} devices")
     try:
-        seconds = _find_slowest_gradient_s(config) if gradient is None else _parse_seconds(gradient)
+        seconds = _find_slowest_gradient_s(config, gradient)
     except ValueError as error:
         raise ConfigError("--gradient", f"{gradient}: {error}") from None
     link_parsers = {"up": parse_bit_rate, "down": parse_bit_rate, "rtt": _parse_seconds}
@@ -74,7 +75,10 @@ def read_scenario(
     )
 
 
-def _find_slowest_gradient_s(config: Config) -> float:
+def _find_slowest_gradient_s(config: Config, gradient: str | None) -> float:
+    """Return the time of the slowest ballot, divided by the mean number of local steps."""
+    if gradient is not None:
+        return _parse_seconds(gradient) * max(compute_relative_steps(config).values())
     return max(compute_gradient_waits_s(config).values()) if config.speeds else 0.0
 
 

@@ -50,7 +50,7 @@ def test_devices_follow_within_a_round() -> None:
 
 
 def decay_of(*sets: str) -> np.ndarray:
-    sets = (*sets, "algorithm.edge_steps=4", "algorithm.name=hier-sgd", RATES)
+    sets = (*sets, "algorithm.edge_steps=4", "algorithm.name=hier-signsgd", RATES)
     decay: np.ndarray = moved(*sets, "algorithm.weight_decay=0.5") - moved(*sets)
     return decay
 

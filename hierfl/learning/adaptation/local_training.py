@@ -82,7 +82,8 @@ def _choose_learning_rate(trainer: DeviceTrainer, rng: np.random.Generator) -> f
         # All trials get the same minibatches.
         losses = [*_run_adamw(trainer, np.full(TRIAL_STEPS, rate), deepcopy(rng))]
         start.load_into(trainer.model)
-        loss = sum(losses[TRIAL_STEPS // 2 :])
+        # A minibatch without labels has the loss NaN at any rate.
+        loss = sum(loss for loss in losses[TRIAL_STEPS // 2 :] if not math.isnan(loss))
         if loss < best_loss:
             best_rate = rate
             best_loss = loss
@@ -94,7 +95,7 @@ def _choose_learning_rate(trainer: DeviceTrainer, rng: np.random.Generator) -> f
 def _run_adamw(
     trainer: DeviceTrainer, rates: np.ndarray, rng: np.random.Generator
 ) -> Iterator[float]:
-    """Take a step for each learning rate, and yield the loss of its minibatch."""
+    """Take a step for each learning rate, and yield its loss; inf if it has no gradient."""
     model = trainer.model
     weights = torch.from_numpy(model.weights)
     mean = torch.zeros_like(weights)
@@ -110,4 +111,6 @@ def _run_adamw(
             scale = (square / (1 - BETAS[1] ** step)).sqrt_().add_(1e-8)
             weights.mul_(1 - rate * WEIGHT_DECAY)
             weights.addcdiv_(mean, scale, value=-rate / (1 - BETAS[0] ** step))
+        else:
+            loss = math.inf
         yield loss

@@ -15,6 +15,7 @@ from hierfl.learning.models.class_guard import GuardedClassifier
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.setup import make_trainer
 from hierfl.learning.training.trainer import DeviceTrainer
+from hierfl.planning.local_steps import resolve_algorithm_options
 
 NEW_DEVICE = "new-device"
 DEFAULT_VALIDATION = 0.1
@@ -42,6 +43,8 @@ def make_new_device_config(config: Config, data: Path, overrides: Sequence[str])
     tree = config.model_dump(mode="json", include=_LEARNING_KEYS)
     tree["edges"] = [{"name": "edge", "devices": [NEW_DEVICE]}]
     tree["algorithm"]["batch_size"] = config.algorithm.batch_size_of(NEW_DEVICE)
+    if config.algorithm.local_steps_by_pattern:
+        tree["algorithm"]["options"] = resolve_algorithm_options(config)
     tree["data"] |= {
         "root": str((data if data.is_dir() else data.parent).absolute()),
         "partition": {"kind": "own"},

@@ -54,6 +54,7 @@ from hierfl.learning.training.setup import (
 from hierfl.learning.training.task_device import try_moved_task
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.learning.training.warm_start import WarmStart
+from hierfl.numerics.accelerator import has_finite_norm
 from hierfl.numerics.rng import make_keyed_generator
 from hierfl.protocol.model_warnings import refuse_wrong_model
 from hierfl.runs.missing_metric import explain_missing_metric
@@ -241,7 +242,7 @@ def is_loss_rising(
 ) -> bool:
     """Try a learning rate with some steps of sign descent; return whether the loss diverges.
 
-    The loss diverges if it is not finite, or rises by more than its initial magnitude. The weights
+    The loss diverges if it overflows, or rises by more than its initial magnitude. The weights
     alone do not show this: the loss of a variational autoencoder, for example, contains an
     exponential of the model's output, and explodes some hundred steps after the start if the rate
     is too high. The model is unchanged afterwards.
@@ -262,14 +263,15 @@ def is_loss_rising(
     losses = list[float]()
     end = time.thread_time() + MAX_TRIAL_CPU_S
     try:
-        while (
-            len(losses) < LOSS_WINDOW_STEPS + min(steps, MAX_TRIAL_STEPS)
-            and time.thread_time() < end
-        ):
-            generator = make_keyed_generator(0, "", 1, len(losses) + 1, "trial")
-            losses.append(trainer.compute_gradient(generator))
-            if not math.isfinite(losses[-1]):
+        for step in range(1, LOSS_WINDOW_STEPS + min(steps, MAX_TRIAL_STEPS) + 1):
+            if time.thread_time() >= end:
+                break
+            loss = trainer.compute_gradient(make_keyed_generator(0, "", 1, step, "trial"))
+            if math.isnan(loss) and has_finite_norm(model.gradient):  # no sample has a label
+                continue
+            if not math.isfinite(loss):
                 return True
+            losses.append(loss)
             mean *= momentum
             mean += (1 - momentum) * model.gradient
             # The first window measures the loss at the initial weights, so it takes no steps.
@@ -279,6 +281,8 @@ def is_loss_rising(
         model.weights[:] = weights
         snapshot.restore(is_thorough=True)
         model.release_gradient()
+    if not losses:
+        return False
     first = fmean(losses[:LOSS_WINDOW_STEPS])
     last = fmean(losses[-LOSS_WINDOW_STEPS:])
     return last - first > abs(first)

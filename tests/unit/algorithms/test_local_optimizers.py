@@ -8,7 +8,6 @@ import torch
 
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.algorithms.base import Settings, Step
-from hierfl.algorithms.local_optimizers import _warn_of_own_option
 from hierfl.config import load_config
 from hierfl.errors import ConfigError
 from hierfl.numerics.layout import Layout
@@ -49,9 +48,7 @@ def take_first_step(algorithm_type, **options) -> list[float]:
     return step.round(4).tolist()
 
 
-@pytest.mark.parametrize(
-    ("default", "value"), [("sign", "sign"), ("sgd", "adam"), ("adam", "adam"), (False, True)]
-)
+@pytest.mark.parametrize(("default", "value"), [("sign", "sign"), ("adam", "sgd"), (False, True)])
 def test_a_subclass_keeps_its_own_option_of_that_name(name: str, default, value) -> None:
     class Own(BUILT_IN_ALGORITHMS[name]):
         option_defaults = {"local_optimizer": default}  # noqa: RUF012
@@ -88,16 +85,29 @@ def test_the_option_of_an_unrelated_algorithm_does_not_change_its_rate(name: str
     assert get_default_lr(config, unrelated) == get_default_lr(load_config(None), unrelated)
 
 
-@pytest.mark.parametrize(("value", "warnings"), [("adam", 1), ("sgd", 0), ("sign", 0)])
-def test_the_declaration_alone_decides_and_adam_is_warned_of_once(
-    name: str, value: str, warnings: int, caplog
-) -> None:
+@pytest.mark.parametrize(("value", "step"), [("adam", [0.5, -0.5]), ("sign", [2, -1])])
+def test_a_subclass_can_declare_the_built_in_adam_as_its_default(name: str, value, step) -> None:
     class Declaring(BUILT_IN_ALGORITHMS[name]):
         option_defaults = {"local_optimizer": value}  # noqa: RUF012
 
     class Derived(Declaring):
         option_defaults = {"mu": 0.1}  # noqa: RUF012
 
-    _warn_of_own_option.cache_clear()
-    assert take_first_step(Derived) == take_first_step(Derived) == [2, -1]
-    assert caplog.text.count("remove it from option_defaults") == warnings
+    assert take_first_step(Derived) == step
+    assert (get_default_lr(load_config(None), Derived) == 0.003) == (value == "adam")
+
+
+def test_an_adam_of_a_subclass_works_unless_it_takes_the_built_in_steps_too(name: str) -> None:
+    class Own(BUILT_IN_ALGORITHMS[name]):
+        option_defaults = {"local_optimizer": "adam"}  # noqa: RUF012
+
+        def accumulate_local_step(self, state, gradient, at):
+            if gradient[0] > 4:
+                return super().accumulate_local_step(state, gradient, at)
+            return np.sign(gradient)
+
+    assert take_first_step(Own) == [1, -1]
+    algorithm = Own(Layout(("w",), ((1,),)), Settings())
+    at = Step(0, "a", 1, 1, np.float32(0.5))
+    with pytest.raises(ConfigError, match="adam can mean either optimizer"):
+        algorithm.accumulate_local_step(algorithm.device_state(), np.float32([5]), at)

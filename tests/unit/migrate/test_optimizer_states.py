@@ -1,4 +1,4 @@
-"""A user's algorithm whose stored run took steps of the built-in Adam goes on with SGD."""
+"""A user's algorithm goes on from a stored run that had the other built-in optimizer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PERSONAL = {"personal.device.first": 1, "personal.device.second": 2, "personal.d
 
 
 class Declaring(EFFedAvg):
-    option_defaults = {"local_optimizer": "adam"}  # noqa: RUF012
+    option_defaults = {"local_optimizer": "own"}  # noqa: RUF012
 
 
 def test_a_checkpoint_of_adam_opens_for_both_optimizers() -> None:
@@ -36,6 +36,11 @@ def test_a_checkpoint_of_adam_opens_for_both_optimizers() -> None:
     state = opened.get_algorithm_state(Declaring(LAYOUT, Settings()).device_state())
     assert state["momentum"].tolist() == [3, -1]
     assert opened.get_algorithm_state(with_adam.device_state())["first"].tolist() == [3, -1]
+
+
+def test_a_checkpoint_of_sgd_opens_for_adam() -> None:
+    migrated = migrate_optimizer_states({"state.momentum": np.float32([3, -1])}, OWN, 3)
+    assert migrated["state.second"].tolist() == [0, 0] and migrated["state.steps"] == 0
 
 
 def test_personal_parameters_get_a_momentum_unless_they_have_one() -> None:

@@ -1,0 +1,154 @@
+"""Local steps give the weights of plain PyTorch: with weight decay, sampling and missing labels."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+
+from hierfl.algorithms.hier_fedavg import HierFedAvg
+from hierfl.errors import HierflError
+from tests.federation.exact_gradients import (
+    ADAM,
+    IN_TURNS,
+    LR,
+    RIDGE,
+    TARGETS,
+    TURNS,
+    make_exact_toy,
+    train,
+)
+from tests.federation.toy import MASKED
+from tests.federation.weight_changes import BIAS, MATRIX, RATES, START
+
+FEDAVG = ["algorithm.name=hier-fedavg", "algorithm.options.local_steps=5"]
+DENSE_SPARSELOCO = ["algorithm.name=sparseloco", "algorithm.options={local_steps: 5, fraction: 1}"]
+
+
+def make_sgd(groups, decay=0.0):
+    for group in groups:  # PyTorch sums the gradients that hierfl averages
+        group["lr"] *= 1 - 0.9
+    return torch.optim.SGD(groups, momentum=0.9, weight_decay=decay)
+
+
+def make_adamw(groups, decay=0.0):
+    return torch.optim.AdamW(groups, betas=(0.9, 0.99), weight_decay=decay)
+
+
+def train_in_pytorch(
+    make_optimizer, rounds=(TARGETS,) * 3, steps=5, bias_factor=1, is_unlabelled=lambda call: False
+):
+    """Return FedAvg's weights; a device keeps its optimizer only from one round to the next."""
+    shared = torch.from_numpy(START.copy())
+    weights = {name: shared.clone() for name in TARGETS}
+    calls = dict.fromkeys(TARGETS, 0)
+    optimizers = {}
+    for names in rounds:
+        optimizers = {name: optimizers[name] for name in names if name in optimizers}
+        for name in names - optimizers.keys():
+            matrix = {"params": [weights[name][MATRIX]], "lr": LR}
+            bias = {"params": [weights[name][BIAS]], "lr": LR * bias_factor}
+            optimizers[name] = make_optimizer([matrix, bias])
+        for _ in range(2):
+            for name in names:
+                weights[name].copy_(shared)
+                for _ in range(steps):
+                    calls[name] += 1
+                    for group in optimizers[name].param_groups:
+                        (part,) = group["params"]
+                        part.grad = (part - TARGETS[name]) * (not is_unlabelled(calls[name]))
+                    optimizers[name].step()
+            shared = torch.stack([weights[name] for name in names]).mean(0)
+    return shared.numpy()
+
+
+@pytest.mark.parametrize(
+    ("sets", "make_optimizer", "steps"),
+    [
+        (FEDAVG, make_sgd, 5),
+        ([*FEDAVG, ADAM], make_adamw, 5),
+        ([*FEDAVG, ADAM, "algorithm.options.local_steps=1"], make_adamw, 1),
+        (["algorithm.name=hier-sgd"], make_sgd, 1),
+    ],
+)
+def test_each_step_decays_the_weights(sets, make_optimizer, steps):
+    found = train([*sets, RATES, "algorithm.weight_decay=0.5"]).strategy.base
+    expected = train_in_pytorch(lambda g: make_optimizer(g, 0.5), steps=steps, bias_factor=3)
+    np.testing.assert_allclose(found, expected, atol=1e-5)
+
+
+class OwnSteps(HierFedAvg):
+    def accumulate_local_step(self, state, gradient, at):
+        step = at.lr * gradient / (np.abs(gradient) + np.float32(1e-8))
+        state["moved"] += step
+        return step
+
+
+def test_the_decay_stays_out_of_a_users_optimizer():
+    found = train([f"algorithm.name={__name__}:OwnSteps", "algorithm.weight_decay=0.5"])
+    expected = train_in_pytorch(lambda g: torch.optim.AdamW(g, betas=(0.0, 0.0), weight_decay=0.5))
+    np.testing.assert_allclose(found.strategy.base, expected, atol=1e-5)
+
+
+@pytest.mark.some(3)
+@pytest.mark.parametrize(
+    ("sets", "expected"),
+    [
+        (["algorithm.name=ef-fedavg"], RIDGE),
+        (["algorithm.name=z-signfedavg", "algorithm.options={noise: uniform, sigma: 10}"], RIDGE),
+        (["algorithm.name=ef-fedavg", MASKED], RIDGE),
+        (["algorithm.name=ef-signsgd"], RIDGE),
+        (["algorithm.name=hier-qsgd", "uplink.codec=qsgd"], RIDGE),
+        # Adam's steps are signs here, whose mean is 1/3 between -0.5 and 1; so 0.5 w = 1/3.
+        (["algorithm.name=ef-fedavg", ADAM], 2 / 3),
+        (["algorithm.name=ef-fedavg", ADAM, MASKED], 2 / 3),
+        (DENSE_SPARSELOCO, 2 / 3),
+    ],
+)
+def test_compressed_ballots_have_the_decay(sets, expected):
+    long_run = ["algorithm.rounds=8", "algorithm.edge_steps=30", "algorithm.schedule=cosine"]
+    found = train([*sets, *long_run, "algorithm.weight_decay=0.5"]).strategy.base
+    assert found.mean() == pytest.approx(expected, abs=LR)
+
+
+@pytest.mark.parametrize(
+    ("sets", "make_optimizer", "steps"),
+    [
+        (FEDAVG, make_sgd, 5),
+        ([*FEDAVG, ADAM], make_adamw, 5),
+        (["algorithm.name=hier-sgd"], make_sgd, 1),
+    ],
+)
+def test_a_device_that_has_missed_a_round_has_a_new_optimizer(sets, make_optimizer, steps):
+    found = train([*sets, *IN_TURNS]).strategy.base
+    np.testing.assert_allclose(found, train_in_pytorch(make_optimizer, TURNS, steps), atol=1e-5)
+
+
+@pytest.mark.parametrize("sets", [["algorithm.name=ef-fedavg", ADAM], DENSE_SPARSELOCO])
+def test_adam_counts_only_the_steps_since_a_device_has_returned(sets):
+    devices = train([*sets, *IN_TURNS]).devices
+    assert devices["east-0"].replica.state["steps"] == 2 * 5
+
+
+@pytest.mark.parametrize(("sets", "steps"), [(FEDAVG, 5), (["algorithm.name=hier-sgd"], 1)])
+def test_a_batch_without_labels_is_a_step_with_the_gradient_0(sets, steps):
+    def is_unlabelled(call):
+        return call % 3 == 2
+
+    federation = train(sets, is_unlabelled=is_unlabelled)
+    expected = train_in_pytorch(make_sgd, steps=steps, is_unlabelled=is_unlabelled)
+    np.testing.assert_allclose(federation.strategy.base, expected, atol=1e-5)
+    assert [result.loss for result in federation.results] == [7.0] * 3
+
+
+@pytest.mark.parametrize("sets", [["algorithm.name=ef-lion", "uplink.codec=null"], [MASKED]])
+def test_votes_go_on_if_no_device_has_a_label_in_a_step(sets):
+    sets = ["uplink.codec=null", *sets]
+    _, faults = make_exact_toy(sets, lambda call: call in (1, 4)).run()
+    assert not faults.abstained
+
+
+def test_a_run_without_any_label_fails(caplog):
+    with pytest.raises(HierflError, match="no device of east could vote"):
+        train([*FEDAVG, "algorithm.options.local_steps=50"], is_unlabelled=lambda call: True)
+    assert "check its labels" in caplog.text
