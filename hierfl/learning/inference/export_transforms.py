@@ -16,6 +16,8 @@ from hierfl.learning.models.encoder import ModelWithEncoder
 
 _SIZING_TRANSFORMS = ("Resize", "CenterCrop")
 
+_PIL_MODES = {2: "bilinear", 3: "bicubic"}
+
 _PLAIN_TRANSFORMS = (
     "ConvertImageDtype",
     "Grayscale",
@@ -113,7 +115,8 @@ def _make_refusal(subject: str) -> ConfigError:
 
 
 def _get_mode(resize: Any) -> str:
-    return str(getattr(resize.interpolation, "value", resize.interpolation))
+    mode = getattr(resize.interpolation, "value", resize.interpolation)
+    return _PIL_MODES.get(mode, str(mode))
 
 
 def _resize_pictures(pictures: torch.Tensor, resize: Any) -> torch.Tensor:

@@ -25,15 +25,17 @@ def draw_pictures(height: int, width: int) -> torch.Tensor:
 
 
 def load_pictures() -> hierfl.Data:
-    return hierfl.Data((draw_pictures(20, 20), torch.arange(40) % 3))
+    pictures = draw_pictures(20, 20)
+    classes = torch.arange(20) % 3
+    return hierfl.Data((pictures[:20], classes), (pictures[20:], classes))
 
 
 def train(folder: Path, transforms: list) -> hierfl.SavedModel:
-    data = {"dataset": f"{__name__}:load_pictures", "validation": 0.2, "transforms": transforms}
+    data = {"dataset": f"{__name__}:load_pictures", "transforms": transforms}
     topology = hierfl.Topology(
         model="linear",
         data=data | {"partition": {"kind": "iid"}},
-        algorithm={"rounds": 1, "edge_steps": 2},
+        algorithm={"rounds": 1, "edge_steps": 3},
         edges=[{"name": "east", "devices": 1}],
     )
     hierfl.run(topology, runtime="memory", out=folder, progress=False)
