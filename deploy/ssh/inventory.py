@@ -19,6 +19,7 @@ from pydantic import (
 from hierfl.config import CLOUD, Config
 from hierfl.config.error_report import convert_validation_error
 from hierfl.config.hosts import list_process_nodes
+from hierfl.config.privacy_choice import require_privacy_choice
 from hierfl.config.read import read_yaml_mapping
 from hierfl.config.types import Address, Bool, ConfigPath, ConfigSection, Int, NodeName, Seconds
 from hierfl.config.validators import (
@@ -231,13 +232,16 @@ def read_inventory(path: Path, config: Config | None = None, *others: Config) ->
 
     Raises:
         ConfigError: if the file cannot be read, or keys or values are wrong; the error names all
-            wrong keys.
+            wrong keys. Also see `require_privacy_choice`.
     """
     tree = read_yaml_mapping(path, _MINIMAL_EXAMPLE)
     try:
         hosts = HostInventory.model_validate(tree, context=(config, *others) if config else ())
     except ValidationError as error:
         raise convert_validation_error(error, str(path), {}, HostInventory) from None
+    if config is not None and len(hosts.hosts) > 1:
+        for each_config in (config, *others):
+            require_privacy_choice(each_config)
     folder = path.parent
     moved = [
         host.model_copy(update={"identity": host.identity and folder / host.identity})

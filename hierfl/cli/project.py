@@ -197,7 +197,8 @@ def init(
         "On one machine, or on several hosts?", machines, "one", click.Choice(MACHINE_CHOICES)
     )
     # Generated data count as the user's: on the hosts, the devices read their real folders.
-    is_masked_by_default = privacy is None and machines == "hosts" and not isinstance(chosen, str)
+    is_privacy_undecided = privacy is None and not isinstance(chosen, str)
+    is_masked_by_default = is_privacy_undecided and machines == "hosts"
     if is_masked_by_default:
         privacy = "secure-sum"
     elif privacy == "none":
@@ -218,6 +219,7 @@ def init(
         metered,
         hub,
         schedule,
+        asks_privacy=is_privacy_undecided and machines == "one",
     )
     if is_masked_by_default:
         project = _ask_for_open_ballots(project)

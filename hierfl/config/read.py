@@ -16,6 +16,7 @@ from hierfl.config.conflicts import ConflictError
 from hierfl.config.error_report import convert_validation_error
 from hierfl.config.kept_settings import inherit_reader_settings
 from hierfl.config.paths import register_config_folder, resolve_config_paths
+from hierfl.config.privacy_choice import require_choice_for_addresses
 from hierfl.config.schema import Config
 from hierfl.config.stored_config import locate_last_description
 from hierfl.config.yaml_dialect import TopologyLoader, simplify_yaml_error, suggest_yaml_fix
@@ -115,6 +116,7 @@ def make_config(
         if release != __version__:
             problem.hint = f"{problem.hint or ''}\nhierfl {release} has written it.".strip()
         raise problem from None
+    require_choice_for_addresses(config, given or {})
     config = resolve_config_paths(config, file, given or {})
     if config.start_from is None or is_stored:
         return config

@@ -59,7 +59,7 @@ TOPICS = {
     ROOT_SECTION_TITLE: "name seed folder include_files",
     "Nodes and machines": "edges cloud security proxy runtime device hosts machines",
     "Model and data": "task model loss data evaluate personal adapt app",
-    "Training": "algorithm weights downlink uplink overlap privacy report_loss",
+    "Training": "algorithm weights downlink uplink overlap privacy ask_privacy report_loss",
     "Several runs": "start_from start_matching repeat",
     "Slow and lost nodes": "quorum restart failover allowed_edges allow_differences",
     "Monitoring": "notify metrics meter watts",

@@ -129,6 +129,8 @@ class Config(ConfigSection):
         edges: the tree of nodes.
         notify: a shell command that reads lines about nodes that disconnect or reconnect, or an
             http(s) address to which the lines are posted.
+        ask_privacy: with `true`, a topology with the devices' own data goes to several machines
+            only if it names `privacy`, which may be null. `hierfl init` writes it for one machine.
         report_loss: with `false` devices do not send their training loss, and rounds have no
             `train_loss`; with `privacy` they never send it. Metrics on held-out data, which exist
             only with `data.validation`, are sent.
@@ -192,6 +194,7 @@ class Config(ConfigSection):
     quorum: Quorum = Quorum()
     failover: Failover | None = None
     privacy: Privacy | None = None
+    ask_privacy: Bool = False
     security: Security = Security()
     faults: Faults = Faults()
     cloud: Cloud = Cloud()

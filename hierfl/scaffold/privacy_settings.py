@@ -46,6 +46,9 @@ MASKED_QUORUM_COMMENT = (
     "a secure sum needs so many."
 )
 OPEN_BALLOTS_RISK = "an edge reads each device's ballots, and can infer its labels"
+ASK_PRIVACY_COMMENT = (
+    "Before the nodes go to several machines, hierfl asks you to choose secure sums or none."
+)
 RANGES_WARNING = (
     "the devices have too few samples to find the scale of their columns under the noise, so "
     "privacy.ranges was rounded from the data. No noise protects these numbers: replace them by "

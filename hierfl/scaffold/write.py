@@ -37,6 +37,7 @@ from hierfl.scaffold.data_settings import (
 from hierfl.scaffold.decisions import print_decisions
 from hierfl.scaffold.detect import DataChoices, DetectedData, detect_data, sanitize_node_name
 from hierfl.scaffold.privacy_settings import (
+    ASK_PRIVACY_COMMENT,
     RANGES_WARNING,
     adjust_training_to_noise,
     check_ballots_can_be_masked,
@@ -93,6 +94,7 @@ class ProjectSettings:
         hub: with `hosts`, the address of the first device's machine, if that machine runs the cloud
             and the edges.
         repeat: the section `repeat`; None: a single run.
+        asks_privacy: whether the choice of `privacy` waits until the nodes go to several machines.
     """
 
     folder: Path
@@ -107,6 +109,7 @@ class ProjectSettings:
     metered: bool = False
     hub: str | None = None
     repeat: Mapping[str, str] | None = None
+    asks_privacy: bool = False
 
     @property
     def name(self) -> str:
@@ -288,7 +291,8 @@ def _render_files(
     proposed = data.proposal.sections if isinstance(data, DetectedData) else {}
     values |= choose_training_sections(rounds, values["model"], proposed)
     values |= {"data": section, "edges": edges}
-    if section["partition"]["kind"] == "own":
+    has_own_data = section["partition"]["kind"] == "own"
+    if has_own_data:
         values["adapt"] = {"alone": True}
         if project.hub:  # or the cloud would take the first device's files for a test set
             values["evaluate"]["at"] = "devices"
@@ -309,6 +313,9 @@ def _render_files(
         values |= adjust_training_to_noise(values) if "epsilon" in privacy else {}
         values["privacy"] = privacy
         comments |= choose_privacy_comments(privacy)
+    elif project.asks_privacy and has_own_data and not project.boards:
+        values["ask_privacy"] = True
+        comments["ask_privacy"] = [ASK_PRIVACY_COMMENT]
     if project.boards:
         # Boards neither adapt a model nor leave their gateway, and are not reached by ssh.
         values = {key: value for key, value in values.items() if key not in ("adapt", "failover")}

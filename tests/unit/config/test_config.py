@@ -117,6 +117,7 @@ def test_the_defaults() -> None:
         proxy: null
         failover: null
         privacy: null
+        ask_privacy: false
         hosts: {}
         machines: {}
         speeds: {}

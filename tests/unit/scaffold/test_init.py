@@ -388,6 +388,7 @@ def test_names_of_columns_and_classes_stay_in_their_comments(
         "include_files",
         "edges",
         "adapt",
+        "ask_privacy",
     ]
     assert [*yaml.safe_load(text)] == keys
     assert text.count(ascii(line_break).strip("'")) == 4

@@ -12,6 +12,9 @@ import pytest
 import yaml
 
 from hierfl.algorithms.ef_lion import EFLionRound
+from hierfl.config import load_config
+from hierfl.deploy.ssh.inventory import read_inventory
+from hierfl.errors import ConfigError
 from tests.unit.conftest import Run
 
 TOPOLOGY = Path("site/topology.yaml")
@@ -71,6 +74,34 @@ def test_own_data_get_secure_sums_on_several_machines(
     assert result.code == 0, result.err
     assert read_topology().get("privacy") == privacy
     assert len(read_topology()["edges"]) == edges
+
+
+@pytest.mark.parametrize("choice", ["privacy: null", "privacy: {kind: secure-sum}"])
+def test_a_topology_for_one_machine_asks_before_it_goes_to_several(
+    hierfl: Run, choice: str
+) -> None:
+    write_logs(3)
+    assert hierfl("init", "site", "--data=data", "--target=state").code == 0
+    hosts = Path("hosts.yaml")
+    hosts.write_text("hosts: [{name: a, nodes: [cloud, edge-1]}, {name: b, nodes: [pi-0]}]")
+    in_containers = load_config(TOPOLOGY, ["edges.0.address=0.0.0.0:4701"])
+    with pytest.raises(ConfigError, match="can infer its labels"):
+        read_inventory(hosts, in_containers)
+
+    moved = TOPOLOGY.read_text() + "cloud: {address: '192.0.2.1:4700'}\n"
+    TOPOLOGY.write_text(moved)
+    with pytest.raises(ConfigError, match="can infer its labels"):
+        load_config(TOPOLOGY)
+    TOPOLOGY.write_text(moved + choice)
+    read_inventory(hosts, load_config(TOPOLOGY))
+    TOPOLOGY.write_text(moved.replace("ask_privacy: true", ""))  # as written by hand
+    read_inventory(hosts, load_config(TOPOLOGY))
+
+
+@pytest.mark.parametrize("option", ["--data=digits", "--privacy=none"])
+def test_a_topology_does_not_ask_if_there_is_nothing_to_choose(hierfl: Run, option: str) -> None:
+    assert hierfl("init", "site", option).code == 0
+    assert "ask_privacy" not in read_topology()
 
 
 def test_a_built_in_data_set_is_not_private(hierfl: Run) -> None:

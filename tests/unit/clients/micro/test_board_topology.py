@@ -27,7 +27,7 @@ from tests.support.nodes.commands import call
 KEYS_WITH_BOARDS = """
     name seed restart folder start_from start_matching evaluate adapt device weights quorum failover
     allowed_edges security cloud edges notify report_loss allow_differences metrics loss.balance
-    repeat.every repeat.at repeat.accept_worse repeat.keep
+    repeat.every repeat.at repeat.accept_worse repeat.keep ask_privacy
     data.root data.validation data.max_examples
     data.dataset.csv.features data.dataset.csv.missing data.dataset.csv.optional algorithm.lr
     algorithm.adapt_lr algorithm.schedule algorithm.momentum algorithm.batch_size algorithm.rounds
