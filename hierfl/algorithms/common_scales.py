@@ -99,7 +99,10 @@ class CommonScalesMixin(Algorithm, EmptyRoundOpening):
         if not state["means"].any():
             state["means"] = measured
         if at.step == 1:
-            means_payload = np.concatenate([state["means"], measured]).astype(FLOAT64_LE).tobytes()
+            # A device with most of the samples has up to K times the cluster's plain mean, which
+            # its ballots could not carry. So the scales follow a mean weighted by samples.
+            weighted = np.float32(at.weight) * measured
+            means_payload = np.concatenate([state["means"], weighted]).astype(FLOAT64_LE).tobytes()
         scales = self.compute_quantization_steps(state["means"])
         quantized = np.zeros_like(residual)
         np.divide(residual, scales, out=quantized, where=scales > 0)

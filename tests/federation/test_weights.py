@@ -48,6 +48,18 @@ def test_fedavg_finds_the_mean_of_all_samples(edges: str, limit: str | int, coun
 
 
 @pytest.mark.medium
+def test_masked_ballots_carry_the_weight_of_a_large_device() -> None:
+    """Its ballots are 12 times the cluster's mean, and have 21 levels."""
+    keys = ["edges=[{name: e, devices: 12}]", "privacy.kind=secure-sum", "downlink.codec=float32"]
+    keys.append("algorithm={name: ef-lion, lr: 0.1, rounds: 12, edge_steps: 8}")
+    small = [f"e-{i}" for i in range(1, 12)]
+    targets = {"e-0": 1.0, **dict.fromkeys(small, 3.0)}
+    run = toy(keys, targets=targets, examples={"e-0": 50_000, **dict.fromkeys(small, 5)})
+    run.run()
+    assert run.strategy.base.mean() == pytest.approx(1, abs=0.1)  # one step at the first rate
+
+
+@pytest.mark.medium
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_an_inflated_sample_count_is_capped_at_a_multiple_of_the_others(algorithm: str) -> None:
     thief = federation(algorithm, HALF, OPEN_EDGES)
