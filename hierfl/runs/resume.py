@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence, Set
 from pathlib import Path
 from typing import Any
 
-from hierfl.checkpoint.store import CheckpointStore, RunCheckpoints
+from hierfl.checkpoint.store import CheckpointStore
 from hierfl.config import CLOUD, Config
 from hierfl.config.digest import collect_run_values
 from hierfl.errors import ConfigError, HierflError
@@ -57,9 +57,6 @@ def check_resumable(
     store = CheckpointStore(folder / RunFiles.CHECKPOINTS, CLOUD)
     run = store.find_current_run()
     if run is None:
-        # A checkpoint outside a run's subfolder may have a format that this release does not read.
-        # It is then refused with IncompatibleReleaseError, and does not count as missing.
-        RunCheckpoints(folder / RunFiles.CHECKPOINTS, CLOUD).list_valid_rounds()
         return _prepare_restart(store, folder, accept_loss)
     files = store.open_run(run)
     checkpoint = files.read(max(files.list_valid_rounds()))

@@ -210,9 +210,7 @@ def test_a_run_of_another_release_is_refused_by_its_name(tmp_path: Path) -> None
     with pytest.raises(ConfigError, match=rf"was written by hierfl {__version__}, and") as caught:
         go_on(tmp_path)
     assert caught.value.hint == f"Install hierfl {__version__} to resume the run."
-    shutil.rmtree(tmp_path / "checkpoints")
-    (tmp_path / "checkpoints").mkdir()
-    (tmp_path / "checkpoints" / "cloud.4.state").write_bytes(former)
+    state.write_bytes(former)
     with pytest.raises(ConfigError, match=r"written before hierfl 0\.1") as caught:
         go_on(tmp_path, accept_loss=True)
     assert caught.value.hint == "Resume the run with commit f33766a of hierfl."
