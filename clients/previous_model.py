@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -16,6 +17,8 @@ from hierfl.link.pause import read_model_hash
 from hierfl.runs.adapted_folder import find_common_model
 from hierfl.runs.descent import Descent
 from hierfl.runs.kept_models import KEPT, RETIRED, list_model_copies, trace_model_folder
+from hierfl.runs.model_folder import replace_model_folder
+from hierfl.runs.model_scope import read_own_scope
 
 log = logging.getLogger(__name__)
 
@@ -50,14 +53,31 @@ def load_previous_model(
     folders = [NodeFiles(place, name).model for place in state_folders]
     if config.personal:
         folders[0] = _choose_continued_model(folders[0], query_descent)
-    for last in map(find_common_model, folders):
-        if last.exists():
+    for folder in folders:
+        if (last := find_common_model(folder)).exists():
+            _carry_over_scope(config, trainer, folder, NodeFiles(state, name).model)
             try:
                 WarmStart(config, trainer.task, build_flat_model).load_into(trainer.model, last)
                 use_former_scaling(config, trainer, last)
             except HierflError as error:
                 _warn_of_failed_load(name, last, error)
             return
+
+
+def _carry_over_scope(config: Config, trainer: DeviceTrainer, last: Path, own: Path) -> None:
+    """Let the model that a device will save in `own` answer for all that its `last` model knows.
+
+    Raises:
+        HierflError: if the last model must stay in use, and cannot be copied.
+    """
+    if trainer.own_scope is None or (config.repeat and config.repeat.accept_worse):
+        return
+    known = read_own_scope(last)
+    if not trainer.own_scope.describe_own_gap(known):
+        trainer.own_scope.inherit_columns(known)
+    elif not own.exists():  # `hierfl run` has a new state folder, in which that model stays in use
+        with replace_model_folder(own, config) as new:
+            shutil.copytree(last, new, dirs_exist_ok=True)
 
 
 def _choose_continued_model(folder: Path, query_descent: Callable[[], Descent | None]) -> Path:

@@ -17,7 +17,7 @@ from hierfl.planning.privacy import check_new_run_budget
 from hierfl.process.periodic import PeriodicThread
 from hierfl.rounds import between_runs
 from hierfl.runs.old_runs import delete_old_runs
-from hierfl.runs.repeated import POLL_S, NextRun, find_last_model
+from hierfl.runs.repeated import POLL_S, NextRun, find_last_model, find_repeated_start
 from hierfl.runs.run_request import read_run_request
 from hierfl.telemetry.progress import DevicesAttached
 
@@ -43,7 +43,7 @@ def wait_for_next_run(next_run: NextRun) -> ExpectedNodes:
     with (
         open_notifier(config.notify) as notify,
         between_runs.hold_children_between_runs(
-            config, model=find_last_model(last.parent)
+            config, model=find_last_model(last.parent) or find_repeated_start(config)
         ) as waiting,
         StatusFileWriter(state, last, notify),
         PeriodicThread(lambda: _update_waiting_nodes(waiting, state), CHECK_INTERVAL_S, "presence"),

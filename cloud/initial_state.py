@@ -133,6 +133,7 @@ class CloudInitialState:
         descent: the models that the run builds on; None without `repeat`.
         kept_models: receives the nodes' reports of other models, also during the training.
         device_examples: each device's number of samples; known only if all run in this process.
+        has_device_data: whether the cloud's data are those of a device.
     """
 
     task: Task
@@ -149,6 +150,7 @@ class CloudInitialState:
     descent: Descent | None = None
     kept_models: KeptModelReports = field(default_factory=KeptModelReports)
     device_examples: dict[str, int] = field(default_factory=dict)
+    has_device_data: bool = False
 
     def with_descent(self, descent: Descent | None) -> CloudInitialState:
         """Return a copy with the descent, which the nodes are sent as part of the environment."""
@@ -214,8 +216,8 @@ class CloudInitialState:
         data, facts = _collect_facts(config, data, enrol, stored, resumed)
         if config.data.is_own and stored is not None:
             enrolled = load_data_findings(enrolment_store.join_run(run))
-        if _has_device_data(enrolled):
-            data = data.keep_separate_test_set()
+        if enrolled.has_device_data:
+            data = data.leave_to_device()
         open_descent = partial(open_run_descent, config, out, is_resumed=bool(resumed_run))
         if resumed_run:
             config = _drop_unneeded_start(config)
@@ -241,6 +243,7 @@ class CloudInitialState:
         initial = initial.with_descent(open_descent(is_start_unfit=start.is_start_unfit))
         if config.data.is_own:
             warnings = (*enrolled.warnings, *_describe_class_names(facts))
+            initial = replace(initial, has_device_data=data.is_of_device)
             return replace(initial, warnings=warnings, class_skew=enrolled.class_skew)
         found = _inspect_shared_data(config, data, facts)
         for record in trained_samples:
@@ -273,12 +276,6 @@ def _collect_facts(
         if config.data.is_own:
             resumed.check_own_data(CLOUD, data, facts)
     return data, facts
-
-
-def _has_device_data(enrolled: DataFindings) -> bool:
-    """Return whether the enrolment has found that the cloud's data are those of a device."""
-    warnings = enrolled.warnings
-    return any(line.startswith(f"{CLOUD}, ") and "have the same data" in line for line in warnings)
 
 
 def _drop_unneeded_start(config: Config) -> Config:
@@ -355,7 +352,6 @@ def prepare_initial_state(
     kept_settings = list_kept_settings(config, out)
     common = build_environment_fingerprint(config).with_model_options(kept_settings).to_text()
     key = b"" if config.privacy else os.urandom(DATA_MARK_KEY_BYTES)
-    reply = pb.EnrolReply(common=common, key=key)
     guests = GuestSummaries(config)
     enrolled = DataFindings()
 
@@ -365,7 +361,9 @@ def prepare_initial_state(
             observers.handle_progress(child, data)
 
     enrolment: EnrolmentServer = EnrolmentServer(
-        ParentListener(**options, loop=loop), receive_progress, reply
+        ParentListener(**options, loop=loop),
+        receive_progress,
+        pb.EnrolReply(common=common, key=key),
     )
     enrolment.is_new_run = True  # a resumed run has its summary before the cloud listens
     with ExitStack() as stack:
@@ -401,8 +399,10 @@ def prepare_initial_state(
             attendance = attendance.restrict_to_enrolled(facts_by_edge)
             cloud_marks = compute_data_marks(key, cloud_data.digest)
             facts_by_node = facts_by_edge | ({CLOUD: cloud_data.facts} if cloud_data.facts else {})
+            remarks, device_marks = collect_data_warnings(enrolment, facts_by_edge, cloud_marks)
+            enrolled.has_device_data = any(mark in device_marks for mark in cloud_marks)
             enrolled.warnings = [
-                *collect_data_warnings(enrolment, facts_by_edge, cloud_marks)[0],
+                *remarks,
                 *cloud_data.remarks,
                 *describe_outvoted_children(config, facts_by_edge),
                 *describe_mismatched_nodes(config, facts_by_node),
@@ -412,8 +412,9 @@ def prepare_initial_state(
             merged = merge_facts(facts_by_node)
             shares = collect_class_shares(enrolment, facts_by_edge, merged, are_devices=False)
             enrolled.class_skew = shares.skew
-            merged = choose_classes(config, cloud_data.task, merged)
-            return remove_merged_rounding_variance(config, merged)
+            return remove_merged_rounding_variance(
+                config, choose_classes(config, cloud_data.task, merged)
+            )
 
         initial = CloudInitialState.from_run_folder(config, out, enrol, enrolled)
         for remark in initial.warnings:

@@ -41,7 +41,7 @@ def load_cloud_data(config: Config) -> NodeData:
     is_of_device = bool(own_folder) or config.evaluate.at == "devices"
     arguments = list_loader_node_arguments(config, empty.task)
     if is_of_device and arguments.isdisjoint({"node", "role"}):
-        return empty
+        return empty.leave_to_device()
     try:
         data = load_node_data(config)
     except HierflError as error:
@@ -53,7 +53,7 @@ def load_cloud_data(config: Config) -> NodeData:
     # A loader that gets `node` may never look at its role, and then returns the device's data.
     if is_of_device and "role" not in arguments and data.data.train is not None:
         log.info("the cloud leaves the training data in %s to their device", config.data.root)
-        return empty
+        return empty.leave_to_device()
     return data
 
 

@@ -16,6 +16,7 @@ from hierfl.cloud.files import write_file
 from hierfl.cloud.initial_state import CloudInitialState
 from hierfl.cloud.selection import ModelSelection
 from hierfl.config import Config
+from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
 from hierfl.runs.baseline_file import BaselineRecord, ClassCounts, read_baseline_record
 from hierfl.runs.coverage import is_same_group
@@ -26,13 +27,17 @@ from hierfl.runs.model_scope import (
     read_model_scope,
 )
 from hierfl.runs.repeated import read_run_facts
+from hierfl.runs.stored_model import read_stored_model
 from hierfl.units import join_names
 
 MAX_RECALL_LOSS = 0.1
 """How far the mean recall of the known classes may fall while `evaluate.metric` does not."""
 
 _DATA_REMEDY = "Keep such rows in the logs, or in test data at the cloud"
-_RANGE_REMEDY = "Let the logs span all seasons and states, or put test data with them at the cloud"
+_RANGE_REMEDY = (
+    "Let the logs span all seasons and states, or put test data with them at the cloud, and make "
+    "no counter an input"
+)
 _DEVICE_REMEDY = "Bring the devices back, or put test data at the cloud"
 
 
@@ -110,14 +115,20 @@ class ModelReplacement:
             write_file(self._out / RunFiles.SCOPE, self._scope.model_dump_json().encode() + b"\n")
 
     def _read_known_scope(self) -> ModelScope:
-        """Return the scope of the model in use, or else what its run's summary of data tells."""
+        """Return the scope of the model in use, or else what its summary of data tells."""
         assert self._config.start_from is not None
         run = self._config.start_from.parent
         if scope := read_model_scope(run):
             return scope
         if facts := read_run_facts(run):
             return ModelScope.from_facts(facts, self._target_names)
-        return ModelScope()
+        scope = ModelScope()
+        with suppress(ConfigError):
+            if stored := read_stored_model(self._config.start_from):  # of a cloud that was lost
+                scope = ModelScope.from_facts(stored.facts, self._target_names)
+                tree = self._config.tree
+                scope.devices = [name for name in tree.devices if name not in tree.later]
+        return scope
 
     def _find_gap(self, known: ModelScope, counts: ClassCounts | None) -> str:
         """Return what the comparison lacks of the model in use, with a remedy; "" if nothing."""
@@ -135,11 +146,9 @@ class ModelReplacement:
             return ""  # `find_regression` reports that
         if self._config.data.is_own and not coverage.devices:
             return ""  # the cloud's test data show what a model must know, whatever the logs have
-        if gap := self._find_device_gap(known):
+        if self._config.data.is_own and (gap := self._find_device_gap(known)):
             return f"{gap}. {_DEVICE_REMEDY}"
-        # The noise of differential privacy would pass for a change of the data.
-        has_ranges = self._config.data.validation and not self._config.is_noisy
-        if has_ranges and (columns := self._scope.list_lost_columns(known)):
+        if self._config.data.validation and (columns := self._scope.list_lost_columns(known)):
             names = join_names(columns, 5)
             return f"the data lack values of {names} that it knows. {_RANGE_REMEDY}"
         return ""

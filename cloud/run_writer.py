@@ -30,6 +30,7 @@ from hierfl.learning.inference.usage import choose_python_usage
 from hierfl.learning.models.weights_file import to_safetensors
 from hierfl.learning.runtime.thread_counts import count_useful_threads
 from hierfl.learning.training.conversion_notes import describe_conversions
+from hierfl.learning.training.start_split import has_changed_split
 from hierfl.link.traffic import FaultCounts
 from hierfl.planning.algorithm_advice import advise_on_algorithm
 from hierfl.planning.forecast import forecast_traffic
@@ -57,6 +58,7 @@ from hierfl.runs.participation import (
     drop_unused_names,
 )
 from hierfl.runs.result_warnings import ResultWarnings, describe_worse_model
+from hierfl.runs.stored_model import SplitHistory, make_split_entry
 from hierfl.runs.strict_json import nan_to_none
 from hierfl.runs.work_history import WorkHistory
 from hierfl.telemetry.tier_traffic import TierTraffic
@@ -114,6 +116,9 @@ class RunWriter:
         self._device_examples = initial.device_examples
         self._facts = initial.task.facts
         self._descent = initial.descent
+        self._split_history = SplitHistory(
+            has_changed=has_changed_split(config), has_device_data=initial.has_device_data
+        )
         self._usable_by = choose_python_usage(initial.task)
         self._conversions = describe_conversions(initial.task)
         self._warnings = warnings or ResultWarnings(out, lambda line: view.handle(Waiting(line)))
@@ -263,11 +268,14 @@ class RunWriter:
         self._model.set_buffers(evaluation.buffers)
         self._model.enter()
         write(file, *to_safetensors(self._model.module))
+        if evaluation.coverage is not None:
+            self._split_history.kinds = sorted(evaluation.coverage.split or ())
         run_details = {
             "round": evaluation.round,
             "metrics": nan_to_none(evaluation.metrics),
             "model_sha256": sha256,
             **make_descent_entry(self._descent),
+            **make_split_entry(self._split_history),
         }
         if self._config.personal and name != RunFiles.BEST_WEIGHTS:
             run_details["metrics"] = {}  # they are those of the devices' own models

@@ -17,7 +17,7 @@ from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
 from hierfl.runs.coverage import COVERAGE_KEY, MAX_MISSED_EVALUATIONS, Coverage, is_same_group
 from hierfl.runs.metric_keys import NOISE_SUFFIX
-from hierfl.runs.repeated import find_last_model
+from hierfl.runs.repeated import find_last_model, find_repeated_start
 from hierfl.runs.strict_json import dump_strict_json
 
 log = logging.getLogger(__name__)
@@ -32,15 +32,16 @@ _OTHER_DEVICES_REASON = "other devices have evaluated the two models. Wait for t
 
 
 def find_former_metrics_file(config: Config, out: Path) -> Path | None:
-    """Return the file for the previous run's metrics; None if this run need not beat that run."""
-    repeat = config.repeat
-    start_model = config.start_from
-    previous_model = None if repeat is None or repeat.accept_worse else find_last_model(out.parent)
-    return (
-        out / RunFiles.FORMER
-        if start_model and previous_model and start_model.resolve() == previous_model.resolve()
-        else None
-    )
+    """Return the file for the start model's metrics; None unless that model is the one in use.
+
+    A model of repeated runs is in use also if this cloud has lost these runs.
+    """
+    start = config.start_from
+    if config.repeat is None or config.repeat.accept_worse or start is None:
+        return None
+    last = find_last_model(out.parent)
+    is_last = last is not None and start.resolve() == last.resolve()
+    return out / RunFiles.FORMER if is_last or find_repeated_start(config) else None
 
 
 class ModelSelection:

@@ -270,6 +270,7 @@ def run_with_loaded_data(
         former=former,
         warnings=warnings,
         class_skew=findings.class_skew,
+        has_device_data=data.is_of_device,
         device_examples={name: trainer.examples for name, trainer in trainers.items()},
         descent=open_run_descent(
             config, out, is_resumed=False, is_start_unfit=start.is_start_unfit

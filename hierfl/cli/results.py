@@ -319,8 +319,7 @@ def evaluate(
 
     choice = choose_model_by_options(run, best, last, name=name)
     saved = load_chosen_model(choice)
-    metrics = evaluate_saved_model(saved, data, out)
-    metrics = {**metrics, **evaluate_alarms(saved, data, label)} | metrics  # a task's own stay
+    metrics = evaluate_saved_model(saved, data, out, lambda: evaluate_alarms(saved, data, label))
     for metric, value in metrics.items():
         print(f"{escape_unprintable(metric)} {value:.6g}")
     if out is not None:

@@ -30,10 +30,12 @@ class DataFindings:
     Attributes:
         warnings: what is unusual about the data or their partition.
         class_skew: how much the devices' shares of the classes differ; see `class_shares`.
+        has_device_data: whether the cloud's data are those of a device.
     """
 
     warnings: list[str] = field(default_factory=list)
     class_skew: float = 0.0
+    has_device_data: bool = False
 
 
 def compute_data_marks(key: bytes, digest: bytes) -> list[bytes]:

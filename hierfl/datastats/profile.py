@@ -10,7 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -46,6 +46,8 @@ RISES_PER_RESET = 20
 """A counter rises at least this often for each start, after a reboot or in another file."""
 
 _NORMAL_99TH_PERCENTILE = 2.33
+
+RangeT = TypeVar("RangeT")
 
 TimeStepCount = tuple[Annotated[FiniteNumber, Field(gt=0)], JsonCount]
 
@@ -140,6 +142,32 @@ class ColumnRange:
 
 ColumnRanges = Mapping[str, ColumnRange]
 
+RANGE_SUM_TERMS = 6
+RangeSum = Annotated[
+    TupleOf[FiniteNumber], Field(min_length=RANGE_SUM_TERMS, max_length=RANGE_SUM_TERMS)
+]
+"""A column's ranges on some devices: the sums of 1, `is_counter`, `low`, `high`, low², high²."""
+
+
+def to_range_sum(usual: ColumnRange) -> RangeSum:
+    """Return one device's terms of a `RangeSum`."""
+    return (1.0, float(usual.is_counter), usual.low, usual.high, usual.low**2, usual.high**2)
+
+
+def estimate_joint_range(terms: RangeSum) -> ColumnRange:
+    """Return about the range that covers the ranges of the devices in a sum, without levels.
+
+    >>> sums = [to_range_sum(ColumnRange(low, low + 1, 0, 0)) for low in (0, 0, 3)]
+    >>> print(estimate_joint_range(tuple(map(sum, zip(*sums, strict=True)))))
+    -1 to 4
+    """
+    devices, counters, *sums = terms
+    low, high, low_square, high_square = (total / max(devices, 1) for total in sums)
+    # None of three values is further from their mean than the root of twice their variance.
+    low -= math.sqrt(2 * max(low_square - low * low, 0))
+    high += math.sqrt(2 * max(high_square - high * high, 0))
+    return ColumnRange(low, high, 0, 0, is_counter=counters > 0)
+
 
 @dataclass(frozen=True)
 class DataProfile:
@@ -150,12 +178,20 @@ class DataProfile:
             its ranges, as with `privacy`.
         time_steps: the seconds between two rows of a window, each with the number of devices that
             have this step, the most common first; empty without windows or regular times.
+        range_sums: with `repeat` and secure sums, what stands in for `ranges`.
     """
 
     ranges: Annotated[
         Mapping[StrictText, ColumnRange], Field(max_length=2 * MAX_PROFILED_COLUMNS)
     ] = field(default_factory=dict)
     time_steps: Annotated[TupleOf[TimeStepCount], Field(max_length=MAX_TIME_STEPS)] = ()
+    range_sums: Annotated[
+        Mapping[StrictText, RangeSum], Field(max_length=2 * MAX_PROFILED_COLUMNS)
+    ] = field(default_factory=dict)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        add_dataclass_fields(self)
 
     def has_time_step(self, seconds: float) -> bool:
         """Return whether some of the data have about this time step."""
@@ -168,16 +204,24 @@ def merge_profiles(profiles: Sequence[DataProfile | None]) -> DataProfile | None
     if not known:
         return None
     # Ranges that leave out a node would make this node's ordinary data look unusual.
-    ranges = known[0].ranges if len(known) == len(profiles) else {}
+    first = known[0] if len(known) == len(profiles) else DataProfile()
+    ranges = first.ranges
+    sums = first.range_sums
     for profile in known[1:]:
         matched = select_ranges(profile.ranges, [*ranges])
         ranges = {name: ranges[name] | column_range for name, column_range in matched.items()}
-    return DataProfile(
-        ranges, count_time_steps(pair for profile in known for pair in profile.time_steps)
-    )
+        terms = select_ranges(profile.range_sums, [*sums])
+        sums = {name: _add_range_sums(sums[name], terms[name]) for name in terms}
+    steps = count_time_steps(pair for profile in known for pair in profile.time_steps)
+    return DataProfile(ranges, steps, sums)
 
 
-def select_ranges(ranges: ColumnRanges, names: Sequence[str]) -> dict[str, ColumnRange]:
+def _add_range_sums(first: RangeSum, second: RangeSum) -> RangeSum:
+    with np.errstate(over="ignore"):  # a dishonest node must not make the sum malformed
+        return tuple(np.nan_to_num(np.add(first, second)).tolist())
+
+
+def select_ranges(ranges: Mapping[str, RangeT], names: Sequence[str]) -> dict[str, RangeT]:
     """Return the range of each named column that has a range, by the name as it is given."""
     values = [*ranges.values()]
     places = zip(names, match_column_names(tuple(names), tuple(ranges)), strict=True)

@@ -8,7 +8,7 @@ that occur. Time steps are a histogram that has the count and the sum of the ste
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 
@@ -16,7 +16,13 @@ import numpy as np
 
 from hierfl.datastats.facts import Facts, FeatureMoments, align_classes, merge_facts
 from hierfl.datastats.name_matching import normalize_class_name
-from hierfl.datastats.profile import MAX_STEP_RATIO, DataProfile, count_time_steps
+from hierfl.datastats.profile import (
+    MAX_STEP_RATIO,
+    RANGE_SUM_TERMS,
+    DataProfile,
+    count_time_steps,
+    select_ranges,
+)
 from hierfl.datastats.summed_classes import add_classes, list_class_texts, strip_classes
 from hierfl.numerics.wide_integers import (
     FRACTION_BITS,
@@ -38,7 +44,7 @@ def strip_statistics(facts: Facts) -> Facts:
         examples=1,
         inputs=_make_zero_moments(facts.inputs),
         targets=_make_zero_moments(facts.targets),
-        profile=facts.profile and DataProfile(),
+        profile=facts.profile and _make_zero_profile(facts.profile),
     )
 
 
@@ -69,7 +75,7 @@ def encode_statistics(facts: Facts, cluster_facts: Facts) -> LimbArray:
             for label in cluster_facts.labels
         ]
     if cluster_facts.profile is not None:
-        numbers += _bin_time_steps(facts.profile or DataProfile())
+        numbers += _profile_to_sums(facts.profile or DataProfile(), cluster_facts.profile)
     return split_into_limbs(numbers)
 
 
@@ -92,7 +98,7 @@ def decode_statistics(cluster_facts: Facts, total: LimbArray, devices: int) -> F
         else ()
     )
     facts = replace(cluster_facts, examples=examples, inputs=inputs, targets=targets, counts=counts)
-    return replace(facts, profile=facts.profile and _read_time_steps([*numbers]))
+    return replace(facts, profile=facts.profile and _sums_to_profile(facts.profile, numbers))
 
 
 def merge_as_secure_sum(facts: Mapping[str, Facts]) -> Facts:
@@ -162,6 +168,25 @@ def _sums_to_moments(blank: FeatureMoments | None, numbers: Iterable[int]) -> Fe
 
 def _decode_count(number: int) -> int:
     return min(max(1, number >> FRACTION_BITS), MAX_COUNT)
+
+
+def _make_zero_profile(profile: DataProfile) -> DataProfile:
+    return DataProfile(range_sums=dict.fromkeys(profile.range_sums, (0.0,) * RANGE_SUM_TERMS))
+
+
+def _profile_to_sums(profile: DataProfile, blank: DataProfile) -> list[int]:
+    """Return the terms of the range sums that `blank` has, and then the time steps' histogram."""
+    sums = {**blank.range_sums, **select_ranges(profile.range_sums, [*blank.range_sums])}
+    terms = [float_to_wide(term) for range_sum in sums.values() for term in range_sum]
+    return [*terms, *_bin_time_steps(profile)]
+
+
+def _sums_to_profile(blank: DataProfile, numbers: Iterator[int]) -> DataProfile:
+    sums = {
+        name: tuple(next(numbers) / (1 << FRACTION_BITS) for _ in range(RANGE_SUM_TERMS))
+        for name in blank.range_sums
+    }
+    return replace(_read_time_steps([*numbers]), range_sums=sums)
 
 
 def _bin_time_steps(profile: DataProfile) -> list[int]:

@@ -19,3 +19,16 @@ def migrate_facts(tree: dict[str, Any]) -> dict[str, Any]:
         return tree
     rest = {key: value for key, value in profile.items() if key != "numbering"}
     return tree | {"profile": rest or None, "numbering": profile["numbering"]}
+
+
+def migrate_data_findings(tree: dict[str, Any]) -> dict[str, Any]:
+    """Return the parsed findings of an enrolment in today's form.
+
+    Up to 0.12.0, only a warning said that the cloud's data are those of a device.
+
+    >>> migrate_data_findings({"warnings": ["cloud, e have the same data"]})["has_device_data"]
+    True
+    """
+    warnings = tree.get("warnings", ())
+    is_found = any(line.startswith("cloud, ") and "the same data" in line for line in warnings)
+    return {"has_device_data": is_found} | tree

@@ -35,6 +35,7 @@ from hierfl.link.enrolment import EnrolmentServer
 from hierfl.link.enrolment_client import EnrolmentClient
 from hierfl.membership import events
 from hierfl.membership.parent import ParentMembership, ParentPhase
+from hierfl.migrate.facts import migrate_data_findings
 from hierfl.rounds.attendance import AttendancePolicy
 from hierfl.secure import MIN_MASKED_BALLOTS
 from hierfl.secure.keys import positions_to_bitmap
@@ -373,7 +374,7 @@ def save_global_facts(
 def load_data_findings(files: RunCheckpoints) -> DataFindings:
     """Return the findings that `save_global_facts` has stored, which may be none."""
     text = files.restore_last(lambda kept: str(kept.values.get("findings", "{}")))
-    return DataFindings(**json.loads(text or "{}"))
+    return DataFindings(**migrate_data_findings(json.loads(text or "{}")))
 
 
 def load_global_facts(files: RunCheckpoints) -> Facts | None:

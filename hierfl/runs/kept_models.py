@@ -154,7 +154,7 @@ def describe_kept_model(holders: str, model: str, copy: Path) -> str:
     """
     return (
         f"the new model does not descend from {model}, which is kept on {holders}: {copy}. "
-        + advise_going_on(copy.name, is_deployed_service())
+        "Devices go on using it. " + advise_going_on(copy.name, is_deployed_service())
     )
 
 

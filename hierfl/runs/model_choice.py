@@ -15,12 +15,14 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.config.paths import COMMON_MODEL_FOLDER, prefers_best_model, resolve_model_file
+from hierfl.config.stored_config import read_stored_config
 from hierfl.file_names import RunFiles
 from hierfl.migrate.run_models import derive_model_round
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.adaptation_record import ADAPTATION_KEY, MODEL_PHRASES, parse_adaptation_record
 from hierfl.runs.adapted_folder import read_held_kind
 from hierfl.runs.coverage import COVERAGE_KEY
+from hierfl.runs.descent import TracedModel
 from hierfl.runs.format_check import check_folder_format
 from hierfl.runs.metric_keys import get_column_name, get_summary_metrics
 from hierfl.runs.repeated import (
@@ -158,7 +160,7 @@ def choose_model(folder: Path, best: bool | None) -> ModelChoice:
         if (folder / COMMON_MODEL_FOLDER).is_dir():  # `deploy fetch` has found no hub
             return ModelChoice(folder / COMMON_MODEL_FOLDER, is_run=False)
         if (weights := find_last_model(folder)) is None:
-            raise make_no_run_error(folder)
+            return _choose_unbeaten_start(folder, best)
         names = [run.name for run in list_runs(folder)]
         folder = weights.parent
         check_folder_format(folder)
@@ -168,6 +170,21 @@ def choose_model(folder: Path, best: bool | None) -> ModelChoice:
     has_best = best and (folder / RunFiles.BEST_WEIGHTS).exists()
     file = RunFiles.BEST_WEIGHTS if has_best else resolve_model_file(folder).name
     return ModelChoice(folder, file, later_runs=later_runs)
+
+
+def _choose_unbeaten_start(folder: Path, best: bool | None) -> ModelChoice:
+    """Return the model of earlier runs that stays in use, since no run in a folder has beaten it.
+
+    Raises:
+        ConfigError: if this machine has no such model.
+    """
+    for run in reversed(list_runs(folder)):
+        start = read_stored_config(run).get("start_from")
+        if (run / RunFiles.SUMMARY).exists() and isinstance(start, str):
+            weights = resolve_model_file(run / start)
+            if weights.is_file() and TracedModel.from_weights(weights).is_repeated:
+                return choose_model(weights.parent, best)
+    raise make_no_run_error(folder)
 
 
 def warn_of_better_start(weights: Path) -> None:

@@ -31,7 +31,13 @@ from hierfl.runs.adapted_folder import GUARDED_CLASSES_KEY, HOLDS_KEY, find_comm
 from hierfl.runs.descent import DESCENT_KEY, REPEATED_KEY, Fate, TracedModel
 from hierfl.runs.device_scaling import NO_THRESHOLD_WARNING, POOLED_SCALING_KEY
 from hierfl.runs.earlier_results import find_unused_path, has_results, link_or_copy
-from hierfl.runs.kept_models import keep_model, retire_settled_models, trace_model_folder
+from hierfl.runs.kept_models import (
+    keep_model,
+    mark_as_copy,
+    retire_settled_models,
+    trace_model_folder,
+)
+from hierfl.runs.model_scope import read_own_scope
 from hierfl.runs.stored_model import HELD_OUT_SHARE_KEY, STORED_CONFIG_KEYS, parse_model_json
 from hierfl.shipping.code_bundle import read_project_file
 from hierfl.shipping.project_files import list_project_files
@@ -149,7 +155,8 @@ def replace_model_folder(folder: Path, config: Config) -> Iterator[Path]:
     """Yield a new folder with the user's modules; after the block it replaces `folder`.
 
     Raises:
-        HierflError: if the folder cannot be written; an existing folder is then unchanged.
+        HierflError: if the folder cannot be written, or has a device's model that must stay in
+            use; an existing folder is then unchanged.
     """
     new = folder.with_name(f"{folder.name}.new")
     code = list_project_files(drop_cloud_secrets(config))  # only the cloud has its strategy's code
@@ -171,6 +178,7 @@ def replace_model_folder(folder: Path, config: Config) -> Iterator[Path]:
             _is_same_model(folder, candidate) for candidate in (new, find_common_model(new))
         ):
             keep_earlier_model(folder, config, successor)
+            _protect_model_in_use(folder, new, config)
         replace_folder(folder, new)
         if _is_node_model(folder):
             retire_settled_models(folder, successor)
@@ -229,6 +237,25 @@ def keep_earlier_model(folder: Path, config: Config, successor: TracedModel | No
     shutil.copytree(folder, earlier, copy_function=link_or_copy)
     sync_files(earlier)
     log.info("the former model is kept in %s", earlier)
+
+
+def _protect_model_in_use(folder: Path, new: Path, config: Config) -> None:
+    """Raise HierflError if a device's model knows what no comparison with a new one has covered."""
+    if config.repeat is None or config.repeat.accept_worse or not _is_node_model(folder):
+        return
+    # An edge uses no model, and hands the cloud's model on to its devices.
+    is_device = config.tree.roles.get(folder.stem, "device") == "device"
+    if not (is_device and is_model_intact(folder / RunFiles.WEIGHTS)):
+        return
+    held = trace_model_folder(folder)
+    if held.id and held.is_repeated and trace_model_folder(new).judge(held) is Fate.LOST:
+        mark_as_copy(folder)  # so that it is not taken for an ancestor that is too old to be listed
+        raise HierflError(f"{folder} stays in use, since the new model does not descend from it")
+    if config.personal and (gap := read_own_scope(new).describe_own_gap(read_own_scope(folder))):
+        raise HierflError(
+            f"{folder} stays in use, since the device's data lack {gap}, which personal parameters "
+            "forget. Keep such rows in its logs, or set repeat.accept_worse: true for one run"
+        )
 
 
 def refuse_existing_model(out: Path, is_folder: bool = True) -> None:

@@ -6,6 +6,7 @@ held-out samples, and yet have forgotten all that these samples do not show.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -13,14 +14,13 @@ from pathlib import Path
 from pydantic import BaseModel, FiniteFloat, NonNegativeFloat
 
 from hierfl.datastats.facts import Facts, FeatureMoments
-from hierfl.datastats.mismatches import name_numeric_inputs
 from hierfl.datastats.name_matching import (
     ABSENT_COLUMN,
     INDICATOR_SUFFIX,
     match_column_names,
     normalize_class_name,
 )
-from hierfl.datastats.profile import select_ranges
+from hierfl.datastats.profile import DataProfile, estimate_joint_range, select_ranges
 from hierfl.file_names import RunFiles
 from hierfl.runs.baseline_file import Text
 from hierfl.units import join_names
@@ -38,6 +38,9 @@ MAX_OUTLIER_SHIFT = 1 / 3
 MAX_ABSENT_SHARE = 0.1
 """The share of a model's devices that a comparison may lack; some of a fleet are always off."""
 
+OWN_SCOPE_KEY = "own_scope"
+"""With `personal` and `repeat`, the key of a device's `model.json` with the scope of its data."""
+
 _ROUNDING_TOLERANCE = 1e-6
 
 
@@ -51,6 +54,8 @@ class ColumnSpread(BaseModel):
 
     def may_include(self, earlier: ColumnSpread) -> bool:
         """Return whether these values can be the earlier values and further ones."""
+        if earlier.count == 1:  # a model's description has no counts
+            return False
         squares = self.count * self.deviation**2
         needed = earlier.count * (earlier.deviation**2 + (earlier.mean - self.mean) ** 2)
         return self.count >= earlier.count and squares >= (1 - _ROUNDING_TOLERANCE) * needed
@@ -99,12 +104,10 @@ class ModelScope(BaseModel):
         inputs = _measure_columns(facts.inputs, facts.columns, "feature")
         targets = _measure_columns(facts.targets, target_names, "target")
         columns = {name: inputs[name] for name in inputs if not name.endswith(INDICATOR_SUFFIX)}
-        ranges = facts.profile.ranges if facts.profile else {}
-        if targets and not ranges:
-            # Any of these inputs could be a counter, so the targets have to show what is lost.
-            for name in name_numeric_inputs(facts).values():
-                columns.pop(name, None)
         columns |= targets
+        profile = facts.profile or DataProfile()
+        ranges = {name: estimate_joint_range(sums) for name, sums in profile.range_sums.items()}
+        ranges |= profile.ranges
         for name, usual in select_ranges(ranges, [*columns]).items():
             columns[name].percentiles = (usual.low, usual.high)
             if usual.is_counter:  # its earlier values never come back
@@ -116,6 +119,14 @@ class ModelScope(BaseModel):
         return [
             name for name, spread in self._match(known) if not self.columns[name].covers(spread)
         ]
+
+    def describe_own_gap(self, known: ModelScope) -> str:
+        """Return the classes or ranges of a model that these data lack; "" if there are none."""
+        if names := name_missing_classes(known.classes, self.classes):
+            return f"its classes {names}"
+        if columns := self.list_lost_columns(known):
+            return f"values of {join_names(columns, 5)} that it knows"
+        return ""
 
     def inherit_columns(self, known: ModelScope) -> None:
         """Take over a former model's ranges that these data may lack in part.
@@ -144,6 +155,7 @@ def _measure_columns(
     return {
         name: ColumnSpread(count=int(count), mean=mean, deviation=float(deviation))
         for name, count, mean, deviation in values
+        if count  # the noise of differential privacy can hide a column
     }
 
 
@@ -158,3 +170,11 @@ def read_model_scope(run: Path) -> ModelScope | None:
     with suppress(OSError, ValueError):
         return ModelScope.model_validate_json((run / RunFiles.SCOPE).read_bytes())
     return None
+
+
+def read_own_scope(folder: Path) -> ModelScope:
+    """Return the scope of a device's own data in its model folder; an empty one if it has none."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        tree = json.loads((folder / RunFiles.DESCRIPTION).read_bytes())
+        return ModelScope.model_validate(tree[OWN_SCOPE_KEY])
+    return ModelScope()

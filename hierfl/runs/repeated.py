@@ -28,7 +28,7 @@ from hierfl.runs.descent import TracedModel
 from hierfl.runs.metric_keys import drop_shared_metrics, get_summary_metrics
 from hierfl.runs.result_warnings import describe_worse_model
 from hierfl.runs.results import MAIN_METRICS, read_summary
-from hierfl.runs.run_descent import has_other_start, is_new_start
+from hierfl.runs.run_descent import has_other_start, has_tried_start, is_new_start
 from hierfl.units import format_time
 
 log = logging.getLogger(__name__)
@@ -79,7 +79,7 @@ class NextRun:
     following run is due. If the configuration has changed, a new run starts at once instead. A run
     also starts at once in an empty last folder, which is made when the model of a run has changed.
     Finally, a run starts at once from a `start_from` that takes the place of the last model; see
-    `is_new_start`.
+    `is_new_start`. If that run's model is worse, the following runs begin there too, when due.
 
     Attributes:
         config: the run's configuration.
@@ -128,7 +128,7 @@ class NextRun:
         ):
             return cls(restore_kept_settings(config, last), last, last)
         config = inherit_reader_settings(config, last if model is None else model.parent)
-        if not is_finished or new_start is not None:
+        if not is_finished or (new_start is not None and not has_tried_start(last, new_start)):
             return cls(config, next_folder, last)
         if repeat.when is not None:
             return cls(config, next_folder, last, min_new_rows=repeat.when.rows)
@@ -173,6 +173,14 @@ def _replaces_last_model(start: Path, last: Path | None) -> bool:
     if last is None:
         return TracedModel.from_weights(start).is_repeated
     return is_new_start(start, last)
+
+
+def find_repeated_start(config: Config) -> Path | None:
+    """Return the weights of `start_from` if they are a model of repeated runs; else None."""
+    if config.start_from is None:
+        return None
+    weights = resolve_model_file(config.start_from)
+    return weights if TracedModel.from_weights(weights).is_repeated else None
 
 
 def read_summary_or_empty(run: Path) -> Mapping[str, Any]:

@@ -60,6 +60,12 @@ def has_other_start(run: Path, start: Path) -> bool:
     return bool(descent and model_id and model_id not in (*descent.ancestors, descent.start))
 
 
+def has_tried_start(run: Path, start: Path) -> bool:
+    """Return whether a run has taken the weights `start` from `start_from`."""
+    descent = read_run_descent(run)
+    return descent is not None and descent.start == TracedModel.from_weights(start).id
+
+
 def read_run_descent(run: Path) -> Descent | None:
     """Return the descent in a run folder; None if it is missing or damaged."""
     try:

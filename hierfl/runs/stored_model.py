@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
+from pydantic import BaseModel
 
 from hierfl.config import Config, load_config, make_config
 from hierfl.config.paths import find_model_description, resolve_model_file
@@ -23,8 +26,41 @@ STORED_CONFIG_KEYS = {"name", "seed", "task", "model", "data"}
 HELD_OUT_SHARE_KEY = "held_out_share"
 """The key of `model.json` with the run's `data.validation`."""
 
+SPLIT_KEY = "split_history"
+"""The key of `model.json` with the fields of `SplitHistory`."""
+
 _PLACEHOLDER_TOPOLOGY = {"edges": [{"name": "edge", "devices": 1}]}
 """A configuration needs nodes; a model does not."""
+
+
+class SplitHistory(BaseModel):
+    """What a model's description tells of the samples that it has learnt, without naming one.
+
+    Attributes:
+        kinds: the kinds of groups that the model's run has held out; empty if they are unknown.
+        has_changed: whether the model descends from one that has held out other samples.
+        has_device_data: whether the data of the run's cloud were those of a device.
+        checksums: in an export, a short checksum of all training samples of each device.
+    """
+
+    kinds: list[str] = []
+    has_changed: bool = False
+    has_device_data: bool = False
+    checksums: list[str] = []
+
+
+def read_split_history(weights: Path) -> SplitHistory:
+    """Return the history in the description of a weights file; an empty one if it has none."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        tree = json.loads(weights.with_suffix(".json").read_bytes())
+        return SplitHistory.model_validate(tree[SPLIT_KEY])
+    return SplitHistory()
+
+
+def make_split_entry(history: SplitHistory) -> dict[str, Any]:
+    """Return what a history adds to `model.json`."""
+    values = history.model_dump(exclude_defaults=True)
+    return {SPLIT_KEY: values} if values else {}
 
 
 @dataclass(frozen=True)

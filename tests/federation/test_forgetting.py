@@ -13,7 +13,8 @@ from hierfl.cloud.replacement import _compute_mean_recall
 from hierfl.cloud.views.state import RunState
 from hierfl.config import load_config
 from hierfl.datastats.facts import Facts, FeatureMoments
-from hierfl.datastats.profile import DataProfile, measure_ranges
+from hierfl.datastats.profile import DataProfile, measure_ranges, to_range_sum
+from hierfl.datastats.summed_facts import merge_as_secure_sum
 from hierfl.deploy.launcher.in_process import run_in_memory
 from hierfl.planning.plan import resolve_config
 from hierfl.runs.baseline_file import ClassCounts
@@ -51,7 +52,8 @@ def run_night(folder, *sets):
     run_in_memory(next_run.config, next_run.folder, RunState(next_run.config))
     summary = json.loads((next_run.folder / "summary.json").read_text())
     verdict = summary.get("worse_than_former", {})
-    assert (find_last_model(folder / "r").parent != next_run.folder) == bool(verdict)
+    in_use = find_last_model(folder / "r")
+    assert (in_use is None or in_use.parent != next_run.folder) == bool(verdict)
     assert ("loss" in summary) != ("reason" in verdict)
     return verdict.get("reason", verdict.get("metric", ""))
 
@@ -105,6 +107,50 @@ def test_a_range_that_has_left_the_log_keeps_a_regression(tmp_path):
     assert "the data lack values of flow" in run_night(tmp_path, *REGRESSION)
 
 
+def test_the_first_run_of_a_new_cloud_is_compared_with_the_model_that_it_goes_on_from(tmp_path):
+    write_log(tmp_path, ALL)
+    run_night(tmp_path)
+    (tmp_path / "a.model").mkdir()
+    for file in (tmp_path / "r/1").glob("model.*"):
+        shutil.copy(file, tmp_path / "a.model")
+    shutil.rmtree(tmp_path / "r")
+    start = f"start_from={tmp_path / 'a.model'}"
+    write_log(tmp_path, ["normal", "leak"] * 100, seed=1)
+    assert "the data lack its classes" in run_night(tmp_path, start)
+    assert load_model(tmp_path / "r").folder == tmp_path / "a.model"
+    write_log(tmp_path, ALL * 2)
+    assert not run_night(tmp_path, start)
+
+
+def test_personal_parameters_stay_while_a_class_has_left_their_own_log(tmp_path):
+    sets = ("edges=[{name: e, devices: [a, b]}]", "personal=['*bias']")
+
+    def read_model(run, device):
+        return (tmp_path / f"r/{run}/checkpoints/{device}.model/model.safetensors").read_bytes()
+
+    for device in "ab":
+        write_log(tmp_path, ALL, device=device)
+    run_night(tmp_path, *sets)
+    write_log(tmp_path, ["normal", "leak"] * 100, seed=1)
+    assert not run_night(tmp_path, *sets)
+    assert read_model(2, "a") == read_model(1, "a") and read_model(2, "b") != read_model(1, "b")
+    run_night(tmp_path, *sets, "repeat.accept_worse=true")
+    assert read_model(3, "a") != read_model(1, "a")
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("privacy", ["{kind: secure-sum}", "{kind: secure-sum, epsilon: 50}"])
+def test_an_input_range_that_has_left_all_logs_keeps_a_private_regression(tmp_path, privacy):
+    sets = (*SECURE, *REGRESSION, f"privacy={privacy}")
+    for device in "abcd":
+        write_log(tmp_path, ["leak", "blockage"] * 300, device=device)
+    run_night(tmp_path, *sets)
+    assert run_night(tmp_path, *sets) in ("", "loss", "mse", "mae")
+    for device in "abcd":
+        write_log(tmp_path, ["leak"] * 600, seed=1, device=device)
+    assert "the data lack values of flow" in run_night(tmp_path, *sets)
+
+
 def test_a_counter_in_a_rolling_log_lets_the_models_be_compared(tmp_path):
     (tmp_path / "a").mkdir()
     for start in (0, 1000):
@@ -114,16 +160,23 @@ def test_a_counter_in_a_rolling_log_lets_the_models_be_compared(tmp_path):
         assert run_night(tmp_path, "task=regression", columns) in ("", "loss", "mse", "mae")
 
 
-def list_losses(logs, has_ranges):
+def summarize_log(x, y, sharing):
+    """Return what a cloud learns of a log: "ranges", "moments", or "sums" of three devices."""
+    ranges = measure_ranges([("x", x), ("y", y)])
+    inputs, targets = FeatureMoments.of(x[:, None]), FeatureMoments.of(y[:, None])
+    profile = DataProfile(ranges if sharing == "ranges" else {})
+    if sharing == "sums":
+        profile = DataProfile(range_sums={name: to_range_sum(ranges[name]) for name in ranges})
+    facts = Facts(len(x), (1,), columns=("x",), inputs=inputs, targets=targets, profile=profile)
+    return merge_as_secure_sum(dict.fromkeys("abc", facts)) if sharing == "sums" else facts
+
+
+def list_losses(logs, sharing):
     """Return the lost columns of each night after the first; a log has the columns x and y."""
     losses = []
     known = None
     for x, y in logs:
-        ranges = measure_ranges([("x", x), ("y", y)]) if has_ranges else {}
-        inputs, targets = FeatureMoments.of(x[:, None]), FeatureMoments.of(y[:, None])
-        profile = DataProfile(ranges)
-        facts = Facts(len(x), (1,), columns=("x",), inputs=inputs, targets=targets, profile=profile)
-        scope = ModelScope.from_facts(facts, ["y"])
+        scope = ModelScope.from_facts(summarize_log(x, y, sharing), ["y"])
         if known is not None:
             losses.append(scope.list_lost_columns(known))
             scope.inherit_columns(known)
@@ -132,25 +185,25 @@ def list_losses(logs, has_ranges):
     return losses
 
 
-@pytest.mark.parametrize("has_ranges", [True, False])
+@pytest.mark.parametrize("sharing", ["ranges", "sums", "moments"])
 @pytest.mark.parametrize("spike", [150, -1e6])
-def test_a_past_spike_or_a_counter_is_no_lost_range(spike, has_ranges):
+def test_a_past_spike_or_a_counter_is_no_lost_range(spike, sharing):
     values = np.random.default_rng(0).normal(20, 1, 9000)
     values[700] = spike
     logs = [values[start : start + 300] for start in range(0, 8700, 100)]
-    assert not any(list_losses([(log, log) for log in logs], has_ranges))
+    assert not any(list_losses([(log, log) for log in logs], sharing))
     counted = [(np.arange(300.0) + 100 * night, log) for night, log in enumerate(logs)]
-    assert not any(list_losses(counted, has_ranges))
+    assert any(list_losses(counted, sharing)) == (sharing == "moments")  # these tell no counter
 
 
-@pytest.mark.parametrize("has_ranges", [True, False])
-def test_a_log_that_slides_out_of_winter_loses_a_range_but_a_long_one_does_not(has_ranges):
+@pytest.mark.parametrize("sharing", ["ranges", "sums", "moments"])
+def test_a_log_that_slides_out_of_winter_loses_a_range_but_a_long_one_does_not(sharing):
     days = np.arange(2 * 365 * 24) / 24
     cold = 10 * np.cos(2 * np.pi * days / 365) + np.random.default_rng(0).normal(0, 2, len(days))
 
     def list_nights(spans):
         logs = [cold[24 * first : 24 * last] for first, last in spans]
-        return list_losses([(10 - log, log) for log in logs], has_ranges)
+        return list_losses([(10 - log, log) for log in logs], sharing)
 
     month = list_nights((day, day + 30) for day in range(0, 180, 5))
     assert not month[0] and "y" in month[-1]
@@ -158,9 +211,10 @@ def test_a_log_that_slides_out_of_winter_loses_a_range_but_a_long_one_does_not(h
     assert not any(list_nights((0, day) for day in range(30, 730, 10)))
 
 
-def test_an_input_that_loses_both_ends_is_found_although_the_target_keeps_its_range():
+@pytest.mark.parametrize("sharing", ["ranges", "sums"])
+def test_an_input_that_loses_both_ends_is_found_although_the_target_keeps_its_range(sharing):
     x = np.random.default_rng(0).uniform(-10, 10, 500)
-    assert list_losses([(x, np.sin(3 * x)), (x / 5, np.sin(0.6 * x))], True) == [["x"]]
+    assert list_losses([(x, np.sin(3 * x)), (x / 5, np.sin(0.6 * x))], sharing) == [["x"]]
 
 
 def test_a_rare_class_counts_as_much_as_a_frequent_one():

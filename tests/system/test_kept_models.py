@@ -9,6 +9,7 @@ import pytest
 import hierfl
 from hierfl import load_model
 from hierfl.config import load_config
+from hierfl.file_names import RunFiles
 from hierfl.process.ports import PortReservations
 from hierfl.runs.kept_models import trace_model_folder
 from tests.support.nodes.harness import started
@@ -74,7 +75,10 @@ def test_a_cloud_without_its_runs_stops_and_its_advice_works(start, tmp_path):
     copy = shutil.copytree(held, tmp_path / "pi-1.model")
     start("cloud", f"--set=start_from={copy}")
     wait_until((tmp_path / "state/house.model").exists)
-    assert load_model(tmp_path / "runs").config.start_from == copy / "model.safetensors"
+    wait_until(lambda: any(tmp_path.glob("runs/*/summary.json")))
+    run = next(tmp_path.glob("runs/*/summary.json")).parent
+    assert load_config(run / "config.yaml").start_from == copy / "model.safetensors"
+    assert (run / RunFiles.FORMER).exists()
 
 
 @allow_warnings(NO_BETTER_THAN_BASELINE)

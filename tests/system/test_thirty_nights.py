@@ -112,7 +112,7 @@ def lose_runs(site):
 
 def are_all_waiting(site):
     """Return whether each device has the cloud's model, and all nodes wait for the next run."""
-    last = find_last_model(site.runs)
+    last = find_last_model(site.runs) or site.folder / "rescued.model/model.safetensors"
     wanted = read_run_info(last.parent, last.name)["model_sha256"]
     held = (read_run_info(find_common_model(site.get_model(pump))) for pump in PUMPS)
     if any(info.get("model_sha256") != wanted for info in held):

@@ -9,7 +9,7 @@ from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.datastats.mismatches import format_time_step, name_numeric_inputs, name_numeric_targets
 from hierfl.datastats.node_comparison import RESAMPLING_REMEDY
-from hierfl.datastats.profile import DataProfile, count_time_steps, measure_ranges
+from hierfl.datastats.profile import DataProfile, count_time_steps, measure_ranges, to_range_sum
 from hierfl.learning.data.samples import SampleSet, TableSamples, TensorSamples, WindowSamples
 from hierfl.numerics.buffers import Array
 
@@ -34,11 +34,18 @@ def measure_profile(config: Config, facts: Facts, samples: SampleSet) -> DataPro
     return DataProfile(ranges, tuple((step, 1) for step, _ in steps))
 
 
-def restrict_profile(config: Config, profile: DataProfile | None) -> DataProfile | None:
-    """Return the part of a node's profile that `privacy` allows other nodes to know."""
+def restrict_profile(
+    config: Config, profile: DataProfile | None, has_classes: bool
+) -> DataProfile | None:
+    """Return the part of a node's profile that `privacy` allows other nodes to know or to add."""
     if profile is None or config.is_noisy:
         return None
-    return profile if config.privacy is None else replace(profile, ranges={})
+    if config.privacy is None:
+        return profile
+    sums = {}
+    if config.is_masked and config.repeat is not None and not has_classes:  # see `ModelScope`
+        sums = {name: to_range_sum(usual) for name, usual in profile.ranges.items()}
+    return replace(profile, ranges={}, range_sums=sums)
 
 
 def describe_mixed_time_steps(profile: DataProfile | None) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable
 from dataclasses import replace
 from inspect import signature
 from pathlib import Path
@@ -41,6 +42,7 @@ from hierfl.learning.runtime.user_code import (
     guard_user_code,
     import_user_object,
 )
+from hierfl.learning.splitting.layout import Mask
 from hierfl.learning.training.evaluation import (
     choose_central_batch_size,
     choose_evaluation_batch_size,
@@ -61,24 +63,36 @@ from hierfl.learning.training.trained_samples import drop_learnt_cloud_samples, 
 
 log = logging.getLogger(__name__)
 
+UNKNOWN_SAMPLES_WARNING = (
+    "there is no complete record here of the samples that this model has learnt, so these metrics "
+    "are its score only if the samples are new to it"
+)
 
-def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -> dict[str, float]:
+
+def evaluate_saved_model(
+    run: SavedModel,
+    data: Path | None,
+    out: Path | None,
+    measure_alarms: Callable[[], dict[str, float]] = dict,
+) -> dict[str, float]:
     """Return the metrics of a run's model; optionally write its output for each sample.
 
     Args:
         run: the saved model, from a run folder or a model folder.
         data: a file or a folder in the format of the run's data; None: the cloud's data.
         out: the path of a CSV file or a workbook with a row per sample; None: no file.
+        measure_alarms: returns the metrics of the alarms on all rows of `data`.
 
     Returns:
-        The metrics on the samples that the model has not learnt; empty if the samples have no
-        targets. If the model has learnt all samples, each name begins with `train_`.
+        The metrics on the samples that the model has not learnt, and those of its alarms; empty
+        without targets and labels. A name begins with `train_` if learnt samples have counted.
 
     Raises:
         HierflError: for a failure that the user can correct.
     """
     check_output_is_not_input(out, [] if data is None else [data])
     samples: SampleSet
+    is_learnt: Mask | None
     if data is None:
         samples, targets = _load_cloud_samples(run)
         is_learnt = np.zeros(len(samples), bool)
@@ -86,22 +100,21 @@ def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -
         loaded, source, targets = _read_path(run, data, targets=True)
         unprepared = loaded.require_train_samples()
         samples = prepare_samples(run.task.config, loaded, unprepared, run.facts)
-        is_learnt = find_learnt_samples(run.config, run.folder / run.file, source, unprepared)
+        weights = run.folder / run.file
+        is_learnt = find_learnt_samples(run.config, weights, source, unprepared, run.facts)
     model = run.flat()
-    if out is not None and run.predictor.recent_past:
-        if data is None:
-            raise ConfigError("--out", "this model scores rows in their order", "Add --data FILE.")
-        scorer = CsvScorer(run.predictor, run.predictor.csv_settings)
-        with open_scores_file(out) as write:
-            for _, scores in scorer.score_files([data], follow=False):
-                write(add_alarms(scores, run.alarms.threshold), "")
-    elif out is not None:
-        threshold = run.alarms.threshold if run.alarms.scorer else None  # else `mse` is the error
-        with open_scores_file(out) as write:
-            for scores in run.predictor.score_prepared_samples(samples):
-                write(add_alarms(scores, threshold), "")
+    if out is not None:
+        _write_scores(run, data, samples, out)
+    alarms = measure_alarms()
+    if is_learnt is None:
+        is_learnt = np.zeros(len(samples), bool)
+        if targets or alarms:
+            log.warning("%s", UNKNOWN_SAMPLES_WARNING)
+    if alarms and is_learnt.any():  # an alarm depends on the rows before it, so none is left out
+        log.warning("the model has learnt some of these rows: to test its alarms, give new ones")
+        alarms = {f"train_{name}": value for name, value in alarms.items()}
     if not targets:
-        return {}
+        return alarms
     batch_size = choose_evaluation_batch_size(run.config.algorithm.min_batch_size)
     if data is None:
         batch_size = choose_central_batch_size(run.config)
@@ -114,7 +127,23 @@ def evaluate_saved_model(run: SavedModel, data: Path | None, out: Path | None) -
         unseen = unprepared.take_subset(torch.from_numpy(np.flatnonzero(~is_learnt)))
         samples = prepare_samples(run.task.config, loaded, unseen, run.facts)
     metrics = evaluate_model(run.task, model, samples.drop_short_batch(), batch_size)
-    return {prefix + name: value for name, value in metrics.items()}
+    metrics = {prefix + name: value for name, value in metrics.items()}
+    return metrics | alarms | metrics  # a task's own metrics come first, and keep their values
+
+
+def _write_scores(run: SavedModel, data: Path | None, samples: SampleSet, out: Path) -> None:
+    if run.predictor.recent_past:
+        if data is None:
+            raise ConfigError("--out", "this model scores rows in their order", "Add --data FILE.")
+        scorer = CsvScorer(run.predictor, run.predictor.csv_settings)
+        with open_scores_file(out) as write:
+            for _, scores in scorer.score_files([data], follow=False):
+                write(add_alarms(scores, run.alarms.threshold), "")
+    else:
+        threshold = run.alarms.threshold if run.alarms.scorer else None  # else `mse` is the error
+        with open_scores_file(out) as write:
+            for scores in run.predictor.score_prepared_samples(samples):
+                write(add_alarms(scores, threshold), "")
 
 
 def _load_cloud_samples(run: SavedModel) -> tuple[SampleSet, bool]:
@@ -124,7 +153,7 @@ def _load_cloud_samples(run: SavedModel) -> tuple[SampleSet, bool]:
         where = "a model folder"
     else:
         loaded = load_node_data(run.config, CLOUD)
-        loaded = drop_learnt_cloud_samples(run.config, run.folder / run.file, loaded)
+        loaded = drop_learnt_cloud_samples(run.folder / run.file, loaded)
         for remark in loaded.remarks:
             if remark not in loaded.logged_remarks:
                 log.warning("%s", remark)

@@ -25,6 +25,7 @@ from hierfl.protocol.vectors import hash_model
 from hierfl.runs.descent import Descent, make_descent_entry
 from hierfl.runs.device_scaling import POOLED_SCALING_KEY
 from hierfl.runs.model_folder import write_model_folder
+from hierfl.runs.model_scope import OWN_SCOPE_KEY
 
 log = logging.getLogger(__name__)
 
@@ -65,6 +66,8 @@ def save_device_model(
     details: dict[str, object] = {POOLED_SCALING_KEY: False} if config.scales_per_device else {}
     alarms = calibrate_device(trainer, config.evaluate.false_alarms)
     details |= alarms.to_run_info() | make_descent_entry(trainer.descent)
+    if trainer.own_scope is not None:
+        details[OWN_SCOPE_KEY] = trainer.own_scope.model_dump(mode="json")
     if config.has_table_alarms and config.adapt is None:  # else the run's summary has the figure
         level = logging.WARNING if alarms.warning and config.privacy is None else logging.INFO
         log.log(level, "%s", alarms.describe_latest(name or folder.stem, facts.columns))

@@ -136,6 +136,7 @@ class NodeData:
             labels that have samples, sorted; else ().
         function_shares: the results of `data.partition.function`, by its arguments. A second call
             would give other shares if the function draws from a generator of its module.
+        is_of_device: at the cloud, whether the data have turned out to be those of a device.
     """
 
     task: Task
@@ -154,6 +155,7 @@ class NodeData:
     function_shares: dict[str, dict[str, SampleIndices]] = field(
         default_factory=dict, compare=False, repr=False
     )
+    is_of_device: bool = False
 
     def count_samples_before_split(self) -> int:
         """Return the number of training samples with those that are held out or lie in a gap."""
@@ -173,11 +175,11 @@ class NodeData:
             groups = np.unique(groups[unseen], return_inverse=True)[1]
         return replace(self, test=test, sides=None, held_out_groups=groups)
 
-    def keep_separate_test_set(self) -> NodeData:
-        """Return a cloud's data without test samples, unless its loader has a test set apart."""
+    def leave_to_device(self) -> NodeData:
+        """Return a cloud's data that are a device's: only a test set apart stays for evaluation."""
         if self.data.train is not None and self.data.test is not None:
-            return self
-        return replace(self, test=None)
+            return replace(self, is_of_device=True)
+        return replace(self, test=None, is_of_device=True)
 
     def require_train_samples(self) -> SampleSet:
         """Return the training samples.
@@ -493,7 +495,7 @@ def load_compatible_node_data(
         raise DataError("no device has data that can be used")
     config = config.model_copy(update={"edges": _keep_only_devices(config.edges, compatible)})
     node_data = {name: node_data[name] for name in (CLOUD, *config.tree.devices)}
-    node_data = _drop_copied_test_samples(node_data)
+    node_data = _mark_device_data_at_cloud(node_data)
     return config, node_data, _merge_node_facts(config, node_data)
 
 
@@ -550,16 +552,16 @@ def load_cloud_and_device_data(config: Config, devices: Iterable[str]) -> dict[s
     if not config.data.is_own:
         return dict.fromkeys(names, load_node_data(config))
     with hold_warnings():
-        return _drop_copied_test_samples({name: load_node_data(config, name) for name in names})
+        return _mark_device_data_at_cloud({name: load_node_data(config, name) for name in names})
 
 
-def _drop_copied_test_samples(node_data: dict[str, NodeData]) -> dict[str, NodeData]:
-    """Return the nodes' data, without the cloud's test samples if a device trains on them."""
+def _mark_device_data_at_cloud(node_data: dict[str, NodeData]) -> dict[str, NodeData]:
+    """Return the nodes' data, after `leave_to_device` if the cloud has the data of a device."""
     cloud = node_data[CLOUD]
     digests = [data.digest for name, data in node_data.items() if name != CLOUD]
     if not cloud.digest or cloud.digest not in digests:
         return node_data
-    return node_data | {CLOUD: cloud.keep_separate_test_set()}
+    return node_data | {CLOUD: cloud.leave_to_device()}
 
 
 def count_training_samples(config: Config, names: Iterable[str], state: Path | None = None) -> int:
@@ -688,7 +690,7 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
         facts = replace(facts, inputs=data.standard.moments(len(train)))
     profile = measure_profile(config, facts, train)
     data = replace(data, remarks=(*data.remarks, *describe_mixed_time_steps(profile)))
-    facts = replace(facts, profile=restrict_profile(config, profile))
+    facts = replace(facts, profile=restrict_profile(config, profile, bool(facts.labels)))
     digest = hash_samples(train) if config.data.is_own else b""
     if config.data.is_own and node.role == "cloud":
         return NodeData(task, None, test or train, facts.without_samples(), data, digest)

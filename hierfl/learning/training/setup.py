@@ -62,6 +62,7 @@ from hierfl.learning.training.node_data import (
 from hierfl.learning.training.private_trainer import GaussianMechanism, PrivateTrainer
 from hierfl.learning.training.sample_log import read_sample_log
 from hierfl.learning.training.saved_model_check import SavedModelCheck
+from hierfl.learning.training.start_split import check_start_split
 from hierfl.learning.training.state_watcher import StateWatcher
 from hierfl.learning.training.task_device import (
     keep_task_on_host,
@@ -80,6 +81,7 @@ from hierfl.learning.training.tasks import (
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.learning.training.warm_start import InitialModel, WarmStart
 from hierfl.runs.model_choice import warn_of_better_start
+from hierfl.runs.model_scope import ModelScope
 from hierfl.secure import compute_min_ballots
 
 log = logging.getLogger(__name__)
@@ -297,9 +299,13 @@ def prepare_initial_model(
         initial = InitialModel(build_flat_model(config, task, facts), task, facts)
     else:
         warn_of_better_start(config.start_from)
+        split_doubts = check_start_split(config, config.start_from, facts)
+        for line in split_doubts:
+            log.warning("%s", line)
         try:
             warm_start = WarmStart(config, task, build_flat_model)
             initial = warm_start.build_model(config.start_from, facts, can_change_facts)
+            initial = replace(initial, doubts=(*split_doubts, *initial.doubts))
         except ConfigError as error:
             # In repeated runs, new classes or columns can make the previous model unfit. That must
             # not end an unattended service.
@@ -388,6 +394,9 @@ def make_trainer(
     trainer.held_out_groups = data.held_out_groups
     trainer.sample_log = read_sample_log(config, data, facts)
     trainer.profile = data.facts.profile if data.facts else None
+    if config.personal and config.repeat is not None and config.data.is_own:
+        csv = config.data.dataset.csv
+        trainer.own_scope = ModelScope.from_facts(require_facts(data), (csv and csv.target) or ())
     move_model_and_task(model, data.task, select_compute_device(config, name), data.data)
     try_moved_task(data.task, partial(_check_trainer, config, name, trainer))
     useful_threads = count_useful_threads(config, model.module, facts, name)

@@ -12,15 +12,18 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from hashlib import sha256
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
-from hierfl.config import CLOUD, Config
+from hierfl.config import CLOUD, Config, load_config
+from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.paths import find_model_description, resolve_model_file
 from hierfl.config.stored_config import read_stored_config
 from hierfl.datastats.facts import Facts
-from hierfl.errors import ConfigError
+from hierfl.errors import ConfigError, DataError
 from hierfl.file_names import NodeFiles, RunFiles
 from hierfl.learning.data.identities import Hashes, hash_texts, mix_hashes
 from hierfl.learning.data.samples import SampleSet, WindowSamples
@@ -28,13 +31,13 @@ from hierfl.learning.data.types import Data
 from hierfl.learning.splitting.arrangement import MAX_COPIES_ON_ONE_SIDE, arrange_samples
 from hierfl.learning.splitting.groups import holds_out_latest
 from hierfl.learning.splitting.layout import Mask
-from hierfl.learning.training.node_data import NodeData
-from hierfl.learning.training.validation_split import has_builtin_samples
+from hierfl.learning.training.node_data import NodeData, make_node
+from hierfl.learning.training.validation_split import split_node_samples
 from hierfl.process.replace_file import replace_file
 from hierfl.raw_config import get_dotted_value
+from hierfl.runs.descent import TracedModel
 from hierfl.runs.repeated import list_runs
-from hierfl.runs.results import read_metrics
-from hierfl.runs.stored_model import HELD_OUT_SHARE_KEY, StoredModel, read_stored_model
+from hierfl.runs.stored_model import HELD_OUT_SHARE_KEY, make_split_entry, read_split_history
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +46,9 @@ MIN_MATCHING_ROWS = 8
 
 _HASH_DTYPE = np.dtype("<u8")
 
-_SPLIT_REMEDY = (
+_CHECKSUM_DIGITS = 8
+
+SPLIT_REMEDY = (
     "Keep the seed, data.split and data.validation of that model, or leave out start_from.\n"
     "To evaluate on a separate test set, set data.validation: 0."
 )
@@ -89,8 +94,6 @@ def check_held_out_samples(
     Raises:
         ConfigError: if devices would evaluate on such samples of a shared data set.
     """
-    if config.data.is_own and config.is_noisy:
-        return []  # the noise does not cover a choice of samples that depends on the others
     split = f"{config.data.validation} {config.data.split} {holds_out_latest(config)}"
     settings = hash_texts([f"{config.seed} {split}"])
     continues_model = config.start_from is not None or config.repeat is not None
@@ -120,7 +123,7 @@ def _mark_learnt_samples(config: Config, name: str, data: NodeData, earlier: Has
     problem = f"an earlier run has learnt {is_learnt.sum():,} of {len(held_out):,} held-out samples"
     devices_use_them = config.devices_evaluate or config.adapt or config.evaluate.false_alarms
     if devices_use_them and not config.data.is_own:  # only the cloud has the record
-        raise ConfigError("start_from", f"{problem}, on which devices evaluate", _SPLIT_REMEDY)
+        raise ConfigError("start_from", f"{problem}, on which devices evaluate", SPLIT_REMEDY)
     data.sides.is_learnt[:] = is_learnt
     if not is_learnt.all():
         log.info("%s: %s, which are left out of the metrics", name, problem)
@@ -181,58 +184,114 @@ def _find_among(identities: Hashes, known: Hashes) -> Mask:
     return np.isin(identities, known, kind="sort")
 
 
-def _list_records(weights: Path) -> list[Path]:
-    """Return the records of the run folder or the state folder in which a model lies."""
-    folder = weights.parent
+def _find_state_folder(weights: Path) -> Path:
+    """Return the run folder or the state folder in which a model lies."""
+    folder = weights.absolute().parent
     # A run folder and a node's state folder hold copies of models in folders with these names.
     while folder.suffix.startswith((".model", ".kept-", ".retired-", ".earlier-")):
         folder = folder.parent
     if folder.name.startswith(f"{RunFiles.EARLIER_RESULTS}-"):
-        folder = folder.parent
+        return folder.parent
+    return folder
+
+
+def list_records(weights: Path) -> list[Path]:
+    """Return the records of the run folder or the state folder in which a model lies."""
+    folder = _find_state_folder(weights)
     pattern = NodeFiles(folder, "*").trained_samples.name
     return [*folder.glob(pattern), *(folder / RunFiles.CHECKPOINTS).glob(pattern)]
 
 
-def find_learnt_samples(config: Config, weights: Path, source: Data, samples: SampleSet) -> Mask:
-    """Return which of n samples a saved model has learnt, by the records beside it, bool [n].
+def _has_all_records(weights: Path) -> bool:
+    """Return whether each node that has trained a model has its record in the model's run."""
+    run = _find_state_folder(weights)
+    if run.name == RunFiles.CHECKPOINTS:
+        run = run.parent
+    if not (run / RunFiles.CONFIG).is_file():
+        return False
+    config = load_config(run / RunFiles.CONFIG)
+    if config.start_from is not None and not list_records(config.start_from):
+        return False
+    recorded = {file.stem for file in list_records(weights)}
+    return recorded >= {*(config.tree.devices if config.data.is_own else [CLOUD])}
+
+
+def describe_exported_split(weights: Path, is_noisy: bool) -> dict[str, Any]:
+    """Return what an export's `model.json` says about the samples that a model has learnt.
+
+    A checksum covers all samples of a device at once. So it recognizes a device's complete data,
+    but not a single sample. The noise of differential privacy would not cover it.
+    """
+    history = read_split_history(weights)
+    records = (_read_record(file)[1:] for file in list_records(weights))
+    checksums = {_compute_checksum(record) for record in records if len(record)}
+    history.checksums = [] if is_noisy else sorted(checksums.union(history.checksums))
+    return {HELD_OUT_SHARE_KEY: read_held_out_share(weights) or 0.0, **make_split_entry(history)}
+
+
+def read_held_out_share(weights: Path) -> float | None:
+    """Return `data.validation` of the run that has trained a model; None if it is unknown."""
+    share = get_dotted_value(read_stored_config(weights.parent), "data.validation")
+    if description := find_model_description(weights):
+        share = json.loads(description.read_bytes()).get(HELD_OUT_SHARE_KEY, share)
+    return share if isinstance(share, int | float) else None
+
+
+def _compute_checksum(identities: Hashes) -> str:
+    content = np.unique(identities).astype(_HASH_DTYPE).tobytes()
+    return sha256(content).hexdigest()[:_CHECKSUM_DIGITS]
+
+
+def find_learnt_samples(
+    config: Config, weights: Path, source: Data, samples: SampleSet, facts: Facts
+) -> Mask | None:
+    """Return which of n samples a saved model has learnt, bool [n]; None if that is unknown.
 
     Args:
         config: the configuration of the model's run.
         weights: the model's file.
         source: data as they were loaded, whose `train` holds the samples.
         samples: these samples after transforms and the encoder.
+        facts: the facts about the model's data.
     """
-    trained = _merge_records(_list_records(weights.absolute()))
+    trained = _merge_records(list_records(weights))
+    checksums = read_split_history(weights).checksums
     # Names of groups and indices recur in other data, and do not identify a sample.
-    if len(trained) and source.groups is None:
-        identities = arrange_samples(config, replace(source, origins=None), samples, None)[0]
-        if not np.array_equal(identities, np.arange(len(samples))):
-            return find_learnt_rows(identities, trained)
-    return np.zeros(len(samples), bool)
+    if not (len(trained) or checksums) or source.groups is not None:
+        return None
+    identities = arrange_samples(config, replace(source, origins=None), samples, None)[0]
+    if np.array_equal(identities, np.arange(len(samples))):
+        return None
+    if not len(trained):
+        trained = _repeat_split(config, weights, source, samples, facts, identities)
+        return _find_among(identities, trained) if _compute_checksum(trained) in checksums else None
+    is_learnt = find_learnt_rows(identities, trained)
+    return is_learnt if is_learnt.any() or _has_all_records(weights) else None
 
 
-def drop_learnt_cloud_samples(config: Config, weights: Path, data: NodeData) -> NodeData:
+def _repeat_split(
+    config: Config, weights: Path, source: Data, samples: SampleSet, facts: Facts, every: Hashes
+) -> Hashes:
+    """Return those of some samples, with the identities `every`, that a model's run would learn."""
+    values: dict[str, object] = {"data.validation": read_held_out_share(weights) or 0.0}
+    if config.data.split in (None, "groups") and TracedModel.from_weights(weights).is_repeated:
+        values["data.split"] = "latest"
+    config = replace_config_values(config, values)
+    with suppress(DataError):  # the samples are too few to be divided
+        sides = split_node_samples(config, make_node(config, CLOUD), source, samples, facts).sides
+        if sides is not None:
+            return sides.trained
+    return every
+
+
+def drop_learnt_cloud_samples(weights: Path, data: NodeData) -> NodeData:
     """Return the cloud's data without the test samples that a saved model has learnt."""
-    if data.test is None:
-        return data
-    if data.sides is not None:
-        trained = _merge_records(_list_records(weights.absolute()))
+    if read_split_history(weights).has_device_data:
+        return data.leave_to_device()
+    if data.sides is not None and data.test is not None:
+        trained = _merge_records(list_records(weights))
         data.sides.is_learnt[:] = _find_learnt_held_out(data, trained)
-        return data.drop_learnt_samples()
-    is_single_set = config.data.is_own and data.data.test is None
-    # The records know only inputs, which a test set may share with the training data. The run has
-    # compared whole data sets, and has evaluated on the cloud's only if no device has the same.
-    if not is_single_set or _has_cloud_evaluated(weights.parent):
-        return data
-    if find_learnt_samples(config, weights, data.data, data.test).any():
-        return replace(data, test=None)  # these are a device's data
-    return data
-
-
-def _has_cloud_evaluated(run: Path) -> bool:
-    """Return whether a round of the run in a folder has been evaluated by the cloud."""
-    lines, _ = read_metrics(run / RunFiles.METRICS)
-    return any(get_dotted_value(line, "evaluated_on.devices") == 0 for line in lines)
+    return data.drop_learnt_samples()
 
 
 def _merge_records(files: Iterable[Path]) -> Hashes:
@@ -244,11 +303,11 @@ def _iter_ancestor_records(config: Config) -> Iterator[list[Path]]:
     if config.start_from is None:
         return
     weights = resolve_model_file(config.start_from).absolute()
-    yield _list_records(weights)
+    yield list_records(weights)
     if config.repeat and weights.parent.name.isdecimal():
         # A device that has sat out the last run has no record there.
         for run in reversed(list_runs(weights.parent.parent)):
-            yield _list_records(run / RunFiles.WEIGHTS)
+            yield list_records(run / RunFiles.WEIGHTS)
 
 
 def _read_ancestor_samples(config: Config, name: str) -> Hashes:
@@ -267,67 +326,3 @@ def _read_record(file: Path) -> Hashes:
     except (OSError, ValueError) as error:
         log.warning("cannot read %s, which has the samples of earlier runs: %s", file, error)
     return np.zeros(0, np.uint64)
-
-
-def check_start_split(config: Config, file: Path, facts: Facts) -> list[str]:
-    """Check a start model without records: it must have held out what this run holds out.
-
-    Args:
-        config: the configuration.
-        file: the weights of `start_from`.
-        facts: the facts about this run's data.
-
-    Returns:
-        A warning if the splits differ, and only the user knows whether the data are the same.
-
-    Raises:
-        ConfigError: if the splits differ, and the data are the same.
-    """
-    is_own = config.data.is_own
-    if not config.data.validation or (is_own and config.evaluate.at == "cloud"):
-        return []
-    # The devices of repeated runs have their records on their own machines.
-    has_device_records = is_own and config.repeat is not None and file.parent.name.isdecimal()
-    has_records = has_device_records or _list_records(file.absolute())
-    if has_records and not (is_own and config.is_noisy):
-        return []
-    former = read_stored_model(file)
-    if former is None or not (change := _describe_other_split(former, config)):
-        return []
-    cause = f"{change} when {file} was trained"
-    if _has_same_data(former, config, facts):
-        problem = f"{cause} on the same data, so it has learnt samples that are now held out"
-        raise ConfigError("start_from", problem, _SPLIT_REMEDY)
-    return [
-        f"{cause}: if it has learnt from the same data, it knows samples that are now held out, "
-        "and scores too well on them"
-    ]
-
-
-def _has_same_data(former: StoredModel, config: Config, facts: Facts) -> bool:
-    if has_builtin_samples(config):
-        return former.config.data.dataset.name == config.data.dataset.name
-    before = former.facts.targets or former.facts.inputs
-    now = facts.targets or facts.inputs
-    if before is None or now is None or len(before.mean) != len(now.mean):
-        return False
-    # Inputs that their loader has standardized have the same moments in any data set.
-    if np.allclose(now.mean, 0, atol=1e-3):
-        return False
-    spreads = [np.concatenate([moments.mean, moments.deviation()]) for moments in (before, now)]
-    return np.allclose(spreads[0], spreads[1], rtol=1e-7, atol=0)
-
-
-def _describe_other_split(former: StoredModel, config: Config) -> str:
-    """Return which setting lets a run hold out samples that a stored model may know, or ""."""
-    share = get_dotted_value(read_stored_config(former.file.parent), "data.validation")
-    if description := find_model_description(former.file):
-        share = json.loads(description.read_bytes()).get(HELD_OUT_SHARE_KEY, share)
-    if isinstance(share, int | float) and share < config.data.validation:
-        return f"data.validation was {share:g}"
-    if former.config.seed != config.seed:
-        return f"seed was {former.config.seed}"
-    former_split = former.config.data.split or "groups"
-    if former_split != (config.data.split or "groups"):
-        return f"data.split was {former_split}"
-    return ""

@@ -50,6 +50,7 @@ from hierfl.numerics.accelerator import clip_norm
 from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.protocol.model_warnings import OWN_LOOP_HINT
 from hierfl.runs.descent import Descent
+from hierfl.runs.model_scope import ModelScope
 from hierfl.secure.array_sums import count_masked_bytes, describe_shapes
 
 
@@ -101,6 +102,8 @@ class DeviceTrainer:
         saved_model_check: runs when the watcher has found a change; None without a watcher.
         checks_last_model: whether `saved_model_check` is still to run on the last model anyway.
         descent: what the model builds on, to be saved with it; None: unknown, or no `repeat`.
+        own_scope: the classes and ranges that the personal parameters learn in repeated runs; None
+            without such parameters.
     """
 
     batch_norm_hint = (
@@ -127,6 +130,7 @@ class DeviceTrainer:
         self.batch_size = min(batch_size, len(samples))
         self.clip: float | None = None
         self.profile: DataProfile | None = None  # of this device's data alone
+        self.own_scope: ModelScope | None = None
         self.has_final_model = False
         self.metrics_bytes = 0
         self.masked_metrics_bytes = 0

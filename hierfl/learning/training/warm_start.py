@@ -28,7 +28,6 @@ from hierfl.learning.training.model_matching import (
     resize_input_shape,
 )
 from hierfl.learning.training.tasks import Task
-from hierfl.learning.training.trained_samples import check_start_split
 from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.runs.stored_model import StoredModel, read_stored_model
 
@@ -144,13 +143,6 @@ class WarmStart:
             ConfigError: if the stored model does not fit.
             DataError: if the file cannot be read.
         """
-        doubts = check_start_split(self.config, file, facts)
-        for line in doubts:
-            log.warning("%s", line)
-        initial = self._continue_model(file, facts, can_change_facts)
-        return replace(initial, doubts=(*doubts, *initial.doubts))
-
-    def _continue_model(self, file: Path, facts: Facts, can_change_facts: bool) -> InitialModel:
         stored = self._read_description(file, facts)
         if stored is not None and can_change_facts and self.config.repeat is not None:
             facts = keep_absent_classes(stored.facts, facts)

@@ -1,13 +1,16 @@
 """No model is scored on samples that it, or an ancestor, was trained on."""
 
 import shutil
+from functools import partial
 
 import numpy as np
 import pytest
 
 import hierfl
 from hierfl.config import make_config
-from hierfl.errors import ConfigError
+from hierfl.errors import ConfigError, DataError
+from hierfl.learning.inference.evaluate_alarms import evaluate_alarms
+from hierfl.learning.inference.evaluate_files import evaluate_saved_model
 from hierfl.learning.splitting.arrangement import _separate_frequent_copies
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.trained_samples import check_held_out_samples, find_learnt_rows
@@ -143,12 +146,41 @@ def test_a_start_that_held_out_nothing_gets_no_score_and_its_copy_is_refused(tmp
         hierfl.run(make_topology(tmp_path, start_from=str(tmp_path / "copy")), out=tmp_path / "3")
 
 
-def test_with_secure_sums_a_device_has_its_record_too(tmp_path):
+@pytest.mark.parametrize("noise", [{}, {"epsilon": 8}])
+def test_with_privacy_a_device_has_its_record_too(tmp_path, noise):
     write_rows(tmp_path, range(200))
     keys = {
-        "privacy": {"kind": "secure-sum"},
+        "privacy": {"kind": "secure-sum", **noise},
         "weights": "equal",
         "edges": [{"name": "e", "devices": ["a", "b", "c"]}],
     }
     config = make_config(make_topology(tmp_path, **keys), "topology")
     assert check_held_out_samples(config, {"a": load_node_data(config, "a")}, tmp_path)
+
+
+@allow_warnings(NO_BETTER_THAN_BASELINE, SAME_DATA)
+def test_a_cloud_with_the_data_of_a_device_has_none_for_a_later_evaluation(tmp_path):
+    write_rows(tmp_path, range(200))
+    run = hierfl.run(make_topology(tmp_path), out=tmp_path / "run")
+    shutil.rmtree(run.folder / "checkpoints")  # as if the device had its own machine
+    with pytest.raises(DataError, match="no data for the evaluation"):
+        evaluate_saved_model(hierfl.load_model(run.folder), None, None)
+
+
+@allow_warnings(NO_BETTER_THAN_BASELINE)
+def test_the_alarms_of_learnt_rows_are_metrics_of_training(tmp_path):
+    (tmp_path / "a").mkdir()
+    for seed, file in enumerate(("a/0.csv", "new.csv")):
+        rows = np.random.default_rng(seed).normal(size=(200, 3))
+        rows[:, 2] = np.arange(200) >= 190
+        np.savetxt(tmp_path / file, rows, "%.4g", ",", header="x,y,anomaly", comments="")
+    data = {"root": f"{tmp_path}/{{name}}", "dataset": {"csv": {"anomaly_label": "anomaly"}}}
+    keys = {"task": "reconstruction", "model": "autoencoder", "evaluate": {"false_alarms": 0.1}}
+    run = hierfl.run(make_topology(tmp_path, data, **keys), out=tmp_path / "run")
+    model = hierfl.load_model(run.folder, name="a")
+    new, learnt = (
+        evaluate_saved_model(model, path, None, partial(evaluate_alarms, model, path, None))
+        for path in (tmp_path / "new.csv", tmp_path / "a")
+    )
+    assert "false_alarms" in new
+    assert "train_false_alarms" in learnt and "false_alarms" not in learnt

@@ -27,7 +27,7 @@ from hierfl.telemetry.progress import (
     parse_child_progress,
 )
 
-CONFIG = load_config(None, ["repeat={every: 24h}"])
+CONFIG = load_config(None, ["repeat={every: 24h}", "edges=[{name: pi, devices: [sensor]}]"])
 _numbers = count()
 
 
@@ -120,6 +120,32 @@ def test_a_lost_model_stays_and_the_hub_goes_on_from_it_once(hub, node, loss, is
     assert {*map(read_weights, list_copies(node, "retired"))} == {precious, left}
     planned = plan(hub, start)
     assert planned.config.start_from == last / "model.safetensors" and planned.schedule is not None
+
+
+def test_a_device_goes_on_using_a_lost_model_until_it_is_continued_or_given_up(hub, monkeypatch):
+    monkeypatch.setattr(run_descent, "MAX_ANCESTORS", 4)
+    device = hub.with_name("sensor.model")
+    backup = shutil.copytree(train(hub, nights=2).parent, hub.with_name("backup"))
+    store(device, precious := train(hub))
+    for _ in range(9):
+        with pytest.raises(HierflError, match="stays in use"):
+            store(device, train(backup))
+    assert read_weights(device) == read_weights(precious)
+    (kept,) = hub.parent.glob("sensor.kept-*")
+    store(device, last := train(backup, shutil.copytree(kept, hub.with_name("copy"))))
+    assert read_weights(device) == read_weights(last)
+    store(device, last := train(hub.with_name("new"), accept_loss=True))
+    assert read_weights(device) == read_weights(last)
+
+
+@pytest.mark.parametrize("own_runs", [0, 2])
+def test_a_start_that_was_not_beaten_begins_the_next_run_when_that_is_due(hub, own_runs):
+    start = train(hub.with_name("lost"), nights=2)
+    if own_runs:
+        train(hub, nights=own_runs)
+    train(hub, start, is_worse=True)
+    planned = plan(hub, start)
+    assert planned.schedule is not None and planned.config.start_from == start
 
 
 def test_a_run_from_scratch_after_an_unfit_start_replaces_no_model(hub, node):
