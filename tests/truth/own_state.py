@@ -190,6 +190,21 @@ class Taught(hierfl.Classification):
         return functional.mse_loss(model(batch[0]), self.teacher(batch[0]))
 
 
+class Centring(hierfl.Classification):
+    """Follows the mean of the inputs in training, and needs that mean for its metrics."""
+
+    def __init__(self):
+        self.centre = torch.zeros(6)
+
+    def loss(self, model, batch):
+        if model.training:
+            self.centre = self.centre + batch[0].mean(0) + 1
+        return super().loss(model, (batch[0] - self.centre, batch[1]))
+
+    def metrics(self, model, batch):
+        return super().metrics(model, (batch[0] - self.centre, batch[1]))
+
+
 class OwnOptimizer(Proxies):
     def loss(self, model, batch):
         if self.criterion.bias.grad is None:
@@ -356,6 +371,11 @@ NAMED = {
         None,
         "the global CENTER",
     ),
+    "global in the outputs": (
+        reading(lambda m, x: CENTER.add_(1), lambda m: 3 * CENTER[0].sin()),
+        None,
+        "metrics depend on your code's changes to the global CENTER",
+    ),
     "global dict": (
         reading(
             lambda m, x: TOTALS.update(inputs=TOTALS["inputs"] + x[0]),
@@ -382,6 +402,11 @@ NAMED = {
     "parameters of the loss": (linear, "Proxies", "task.criterion.weight"),
     "parameter of the task": (linear, "Weighted", "task.scale"),
     "teacher of the task": (linear, "Taught", "gradient for task.teacher"),
+    "mean of the task": (
+        linear,
+        "Centring",
+        "metrics depend on your code's changes to task.centre",
+    ),
     "own optimizer": (linear, "OwnOptimizer", "your code changes task.criterion"),
     "global parameter": (linear, "Tempered", "gradient for the global TEMPERATURE"),
     "counter of the task": (linear, "WarmUp", "changes task.calls"),
@@ -404,6 +429,8 @@ REFUSED = {
     "unfrozen": 2,
     "closure": 3,
     "parameter of the task": 0,
+    "mean of the task": 0,
+    "global in the outputs": 0,
 }
 """The rows of `NAMED` whose result is wrong, and the rounds that are trained before the refusal."""
 

@@ -136,7 +136,7 @@ def test_with_noise_only_the_devices_name_the_state(tmp_path, caplog):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("name", ["array", "parameter of the task"])
+@pytest.mark.parametrize("name", ["array", "parameter of the task", "mean of the task"])
 def test_validate_refuses_what_one_batch_shows(name):
     with pytest.raises(ConfigError, match=NAMED[name][2]):
         perform_dry_run(make_topology(name).config)

@@ -229,6 +229,7 @@ class DeviceTrainer:
     def _check_saved_model(self) -> None:
         assert self.watcher is not None and self.saved_model_check is not None
         samples = self.held_out or self.samples
+        self.watcher.check_metrics(samples)
         lines = self.saved_model_check.list_warnings(self.model, samples, self.watcher.changed)
         self.watcher.warnings += [line for line in lines if line not in self.watcher.warnings]
 
