@@ -46,6 +46,7 @@ from hierfl.learning.models.waveform_model import WaveformModel
 from hierfl.learning.models.weights_file import to_safetensors
 from hierfl.learning.runtime.user_code import is_user_reference
 from hierfl.learning.training.tasks import Reconstruction, add_placeholder_targets
+from hierfl.learning.training.trained_samples import describe_exported_split
 from hierfl.redaction import hide_value_secrets
 from hierfl.runs.coverage import COVERAGE_KEY
 from hierfl.runs.descent import DESCENT_KEY
@@ -169,6 +170,8 @@ def _export_folder(
     if run.config.data.standardize == "device":
         run_info[POOLED_SCALING_KEY] = lacks_scaling
     run_info |= serialize_records(records)
+    is_noisy = run.config.is_noisy or bool(read_model_records(run.folder))
+    run_info |= describe_exported_split(run.folder / run.file, is_noisy)
     config, files = _bundle_encoder_files(run) if with_encoder else (run.config, {})
     config, lines = choose_exported_files(config, run.folder)
     for line in lines:

@@ -10,7 +10,8 @@ import hierfl
 from hierfl.config import make_config
 from hierfl.errors import ConfigError, DataError
 from hierfl.learning.inference.evaluate_alarms import evaluate_alarms
-from hierfl.learning.inference.evaluate_files import evaluate_saved_model
+from hierfl.learning.inference.evaluate_files import UNKNOWN_SAMPLES_WARNING, evaluate_saved_model
+from hierfl.learning.inference.export import export_model
 from hierfl.learning.splitting.arrangement import _separate_frequent_copies
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.learning.training.trained_samples import check_held_out_samples, find_learnt_rows
@@ -156,6 +157,63 @@ def test_with_privacy_a_device_has_its_record_too(tmp_path, noise):
     }
     config = make_config(make_topology(tmp_path, **keys), "topology")
     assert check_held_out_samples(config, {"a": load_node_data(config, "a")}, tmp_path)
+
+
+def train_and_export(root, name, data=None, **keys):
+    """Return the folder of a run's export. The cloud has no data."""
+    data = {"root": f"{root}/{{name}}", **(data or {})}
+    run = hierfl.run(make_topology(root, data, **keys), out=root / name)
+    export_model(hierfl.load_model(run.folder), root / f"{name}-export")
+    return root / f"{name}-export"
+
+
+def write_log(root):
+    """Write a log whose neighbouring rows resemble each other."""
+    walk = np.random.default_rng(0).normal(size=(600, 2)).cumsum(axis=0)
+    (root / "a").mkdir()
+    np.savetxt(root / "a/0.csv", walk, "%.4f", ",", header="x,y", comments="")
+
+
+@pytest.fixture
+def without_onnx(monkeypatch):
+    monkeypatch.setattr("hierfl.learning.inference.export.find_spec", lambda package: None)
+
+
+@pytest.mark.parametrize("data", [{}, {"window": 3}, "log"], ids=str)
+@allow_warnings(NO_BETTER_THAN_BASELINE, "optimistic", "recognized as the time")
+def test_an_export_is_scored_on_the_held_out_part_of_its_data(tmp_path, data, caplog, without_onnx):
+    if data == "log":
+        write_log(tmp_path)
+    else:
+        write_rows(tmp_path, range(200))
+    first = train_and_export(tmp_path, "run", None if data == "log" else data)
+    export_model(hierfl.load_model(first), tmp_path / "again")
+    expected = evaluate_saved_model(hierfl.load_model(tmp_path / "run"), tmp_path / "a", None)
+    for folder in (first, tmp_path / "again"):
+        assert evaluate_saved_model(hierfl.load_model(folder), tmp_path / "a", None) == expected
+    assert caplog.text.count("the metrics leave out") == 3
+    assert UNKNOWN_SAMPLES_WARNING not in caplog.text
+    write_rows(tmp_path, range(150))
+    evaluate_saved_model(hierfl.load_model(first), tmp_path / "a", None)
+    assert UNKNOWN_SAMPLES_WARNING in caplog.text
+
+
+@allow_warnings(NO_BETTER_THAN_BASELINE, "optimistic")
+def test_an_export_that_held_out_other_rows_of_the_same_log_is_no_start(tmp_path, without_onnx):
+    write_log(tmp_path)
+    start = str(train_and_export(tmp_path, "blocks"))
+    train_and_export(tmp_path, "same", start_from=start)
+    with pytest.raises(ConfigError, match=r"the latest rows.* on the same data"):
+        train_and_export(tmp_path, "latest", {"split": "latest"}, start_from=start)
+
+
+@allow_warnings(NO_BETTER_THAN_BASELINE)
+def test_an_export_whose_ancestor_had_another_seed_is_no_start(tmp_path, without_onnx):
+    write_rows(tmp_path, range(200))
+    train_and_export(tmp_path, "first", seed=1)
+    start = train_and_export(tmp_path, "second", seed=2, start_from=str(tmp_path / "first"))
+    with pytest.raises(ConfigError, match="had changed since its start model"):
+        train_and_export(tmp_path, "third", seed=2, start_from=str(start))
 
 
 @allow_warnings(NO_BETTER_THAN_BASELINE, SAME_DATA)
