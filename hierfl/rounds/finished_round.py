@@ -62,7 +62,7 @@ class FinishedRound:
 def _read_reply(checkpoint: Checkpoint, kind: type[ReplyT]) -> ReplyT:
     values: dict[str, Any] = {}
     for field in fields(kind):
-        name = f"{kind.__name__}.{field.name}"
+        name: str = f"{kind.__name__}.{field.name}"
         if name in checkpoint.arrays:
             values[field.name] = checkpoint.get_bytes(name)
         elif field.type == "list[bytes]":
