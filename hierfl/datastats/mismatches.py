@@ -22,7 +22,10 @@ MAX_WIDTH_RATIO = 4 / 3
 """The largest ratio between the widths of two ranges that count as the same range."""
 
 MIN_SAMPLES_FOR_UNIT = 100
-"""Fewer samples do not show a column's range well enough to refuse its unit."""
+"""Fewer samples do not show a column's range well enough to refuse its unit.
+
+Nor does their deviation show a level: in skewed data, it depends on a few large values.
+"""
 
 MIN_STUCK_ROWS = 64
 """A working sensor may repeat a value for a while, so fewer equal rows cause no warning."""
@@ -83,14 +86,22 @@ def find_usual_ranges(config: Config, facts: Facts) -> ColumnRanges:
         known = moments.count_known()
         for i, pair in enumerate(zip(moments.mean, moments.deviation().tolist(), strict=True)):
             if i in names and known[i]:
-                ranges[names[i]] = ColumnRange.from_moments(*pair)
+                # A model's description has no counts, and is read with the count 1.
+                is_few = bool(1 < known[i] < MIN_SAMPLES_FOR_UNIT)
+                ranges[names[i]] = ColumnRange.from_moments(*pair, is_few)
     return ranges
 
 
 def describe_other_unit(
     found: ColumnRange, usual: ColumnRange, min_factor: float = MIN_UNIT_FACTOR
 ) -> str:
-    """Return how a column's unit seems to differ, like "about 1000 times smaller"; "" if not."""
+    """Return how a column's unit seems to differ, like "about 1000 times smaller"; "" if not.
+
+    The level of a few values can be any part of a distribution. So they are no standard for other
+    values, and show another unit only if all of them are far outside the usual range.
+    """
+    if usual.has_few_values or (found.has_few_values and not is_far_outside(found, usual)):
+        return ""
     if scales := _describe_temperature_scales(found, usual):
         return scales
     for word, larger, smaller in (("larger", found, usual), ("smaller", usual, found)):
@@ -171,7 +182,8 @@ def find_swapped_columns(found: ColumnRanges, usual: ColumnRanges) -> tuple[str,
     moved = [
         name
         for name, found_range in found.items()
-        if name in usual and not usual[name].contains(found_range.middle)
+        if name in usual and not usual[name].has_few_values
+        if not usual[name].contains(found_range.middle)
     ]
     for first, second in combinations(moved, 2):
         is_distinct = not found[first].contains(usual[first].middle)

@@ -183,10 +183,13 @@ def _find_swaps(ranges: Mapping[str, ColumnRanges]) -> tuple[dict[str, tuple[str
         pairs = {node: find_swapped_columns(own, ranges[reference]) for node, own in ranges.items()}
         return {node: pair for node, pair in pairs.items() if pair}
 
-    reference = next(iter(ranges), "")
+    def count_reliable_ranges(node: str) -> int:
+        return sum(not found.has_few_values for found in ranges[node].values())
+
+    reference = max(ranges, key=count_reliable_ranges, default="")
     swaps = compare_with(reference)
-    if 2 * len(swaps) > len(ranges):  # the first node is the odd one
-        reference = next(iter(swaps))
+    if 2 * len(swaps) > len(ranges):  # the reference is the odd one
+        reference = max(swaps, key=count_reliable_ranges)
         swaps = compare_with(reference)
     if not swaps:
         return {}, ""
@@ -204,7 +207,8 @@ def _describe_stuck_sensors(
 ) -> str:
     parts = []
     for column, ranges in by_column.items():
-        if not (varying := [node_range for node_range in ranges.values() if node_range.width]):
+        varying = [found for found in ranges.values() if found.width and not found.has_few_values]
+        if not varying:
             continue
         usual = replace(
             varying[0], repeats=median_low(node_range.repeats for node_range in varying)
@@ -233,7 +237,11 @@ def _check_unit(
         return
     if config.data.standardize == "device" and not is_target:
         return
-    known = {node: ranges[node] for node in ranges if facts[node].examples >= MIN_SAMPLES_FOR_UNIT}
+    known = {
+        node: found
+        for node, found in ranges.items()
+        if facts[node].examples >= MIN_SAMPLES_FOR_UNIT and not found.has_few_values
+    }
     usual, *others = _group_by_unit(known)
     for group in others:
         pairs = product(group[:MAX_COMPARED], usual[:MAX_COMPARED])
@@ -300,18 +308,24 @@ def _group_by_unit(ranges: Mapping[str, ColumnRange]) -> list[list[str]]:
 
     Only neighbours in size are compared: if there are nodes of all sizes in between, a node with
     small values and a node with large values merely differ. So do constants, such as the altitude
-    of a station.
+    of a station. A node with few values is compared with all nodes that have more.
     """
     places = {node: i for i, (node, found) in enumerate(ranges.items()) if found.width}
-    nodes = [node for node in places if ranges[node].max_level]
+    measured = [node for node in places if ranges[node].max_level]
+    nodes = [node for node in measured if not ranges[node].has_few_values]
+    if not nodes:
+        return [[]]
     nodes.sort(key=lambda node: ranges[node].min_level * ranges[node].max_level)
     groups = [nodes[:1]]
     for previous, node in pairwise(nodes):
         if describe_other_unit(ranges[node], ranges[previous]):
             groups.append([])
         groups[-1].append(node)
-    if len(groups) > 1:
-        groups.sort(key=lambda group: (-len(group), min(places[node] for node in group)))
+    groups.sort(key=lambda group: (-len(group), min(places[node] for node in group)))
+    joint = reduce(or_, (ranges[node] for node in nodes))
+    for node in measured:
+        if ranges[node].has_few_values and describe_other_unit(ranges[node], joint):
+            groups.append([node])
     return groups
 
 

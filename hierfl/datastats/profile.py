@@ -30,6 +30,13 @@ from hierfl.protocol.typed_json import (
 BLOCK_ROWS = 64
 """The number of consecutive values whose median magnitude is one level of a column."""
 
+MIN_LEVEL_ROWS = 20
+"""Fewer values other than 0 have no reliable level.
+
+The median magnitude of 20 normal values is a sixth of the true one in 2 of a million draws, and
+that of 3 values in 2 of a hundred.
+"""
+
 MAX_PROFILED_COLUMNS = 256
 """Inputs with more columns are spectra or pixels rather than sensors.
 
@@ -66,6 +73,7 @@ class ColumnRange:
         max_level: the highest level; 0 if all values are 0.
         repeats: the longest run of equal values, rounded up to a power of 2; 0: unknown.
         is_counter: whether the values only grow at some node, apart from rare resets.
+        has_few_values: whether each node has too few values for reliable levels.
     """
 
     low: FiniteNumber
@@ -74,6 +82,7 @@ class ColumnRange:
     max_level: NonNegativeNumber
     repeats: JsonCount = 0
     is_counter: StrictBool = False
+    has_few_values: StrictBool = False
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -102,14 +111,16 @@ class ColumnRange:
             float(f"{levels.max():.2g}"),
             1 << (repeats - 1).bit_length(),
             len(changes) - resets >= RISES_PER_RESET * (resets + 1),
+            len(sizes) < MIN_LEVEL_ROWS,
         )
 
     @classmethod
-    def from_moments(cls, mean: float, deviation: float) -> ColumnRange:
+    def from_moments(cls, mean: float, deviation: float, is_few: bool) -> ColumnRange:
         """Estimate a range from mean and standard deviation, as for a normal distribution."""
         reach = _NORMAL_99TH_PERCENTILE * deviation
         max_level = abs(mean) + reach
-        return cls(mean - reach, mean + reach, max(abs(mean) - reach, max_level / 200), max_level)
+        min_level = max(abs(mean) - reach, max_level / 200)
+        return cls(mean - reach, mean + reach, min_level, max_level, has_few_values=is_few)
 
     @property
     def middle(self) -> float:
@@ -134,6 +145,7 @@ class ColumnRange:
             max(self.max_level, other.max_level),
             max(self.repeats, other.repeats),
             self.is_counter or other.is_counter,
+            self.has_few_values and other.has_few_values,
         )
 
     def __str__(self) -> str:

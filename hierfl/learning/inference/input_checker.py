@@ -24,6 +24,7 @@ from hierfl.datastats.mismatches import (
 from hierfl.datastats.profile import (
     BLOCK_ROWS,
     MAX_PROFILED_COLUMNS,
+    MIN_LEVEL_ROWS,
     ColumnRange,
     ColumnRanges,
     DataProfile,
@@ -37,9 +38,6 @@ log = logging.getLogger(__name__)
 
 IN_MEMORY_SOURCE = "the data"
 """What warnings call inputs that are not from a file."""
-
-MIN_LEVEL_ROWS = 20
-"""Fewer rows have no reliable level: they are unusual only if they are far outside the range."""
 
 MIN_ANOMALY_MODEL_FACTOR = 30.0
 """For a model of anomalies, a smaller factor is what the model is meant to find."""
@@ -176,9 +174,10 @@ class InputChecker:
             return "constant, as from a stuck sensor"
         if self._finds_anomalies:
             return _describe_conversion(found, usual) if row_count >= MIN_LEVEL_ROWS else ""
-        if is_far_outside(found, usual):
-            return describe_other_unit(found, usual) or "far outside the usual range"
-        return describe_other_unit(found, usual) if row_count >= MIN_LEVEL_ROWS else ""
+        unit = describe_other_unit(found, usual)
+        if not unit and is_far_outside(found, usual):
+            return "far outside the usual range"
+        return unit
 
 
 def _describe_conversion(found: ColumnRange, usual: ColumnRange) -> str:
