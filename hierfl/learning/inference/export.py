@@ -170,8 +170,7 @@ def _export_folder(
     if run.config.data.standardize == "device":
         run_info[POOLED_SCALING_KEY] = lacks_scaling
     run_info |= serialize_records(records)
-    is_noisy = run.config.is_noisy or bool(read_model_records(run.folder))
-    run_info |= describe_exported_split(run.folder / run.file, is_noisy)
+    run_info |= describe_exported_split(run.folder / run.file)
     config, files = _bundle_encoder_files(run) if with_encoder else (run.config, {})
     config, lines = choose_exported_files(config, run.folder)
     for line in lines:

@@ -36,6 +36,7 @@ from hierfl.learning.training.validation_split import split_node_samples
 from hierfl.process.replace_file import replace_file
 from hierfl.raw_config import get_dotted_value
 from hierfl.runs.descent import TracedModel
+from hierfl.runs.privacy_records import read_model_records
 from hierfl.runs.repeated import list_runs
 from hierfl.runs.stored_model import HELD_OUT_SHARE_KEY, make_split_entry, read_split_history
 
@@ -202,12 +203,19 @@ def list_records(weights: Path) -> list[Path]:
     return [*folder.glob(pattern), *(folder / RunFiles.CHECKPOINTS).glob(pattern)]
 
 
-def _has_all_records(weights: Path) -> bool:
-    """Return whether each node that has trained a model has its record in the model's run."""
+def _find_run_folder(weights: Path) -> Path | None:
+    """Return the run folder in which a model lies; None for an export or a node's own folder."""
     run = _find_state_folder(weights)
     if run.name == RunFiles.CHECKPOINTS:
         run = run.parent
-    if not (run / RunFiles.CONFIG).is_file():
+    if (run / RunFiles.CONFIG).is_file():
+        return run
+    return None
+
+
+def _has_all_records(weights: Path) -> bool:
+    """Return whether each node that has trained a model has its record in the model's run."""
+    if (run := _find_run_folder(weights)) is None:
         return False
     config = load_config(run / RunFiles.CONFIG)
     if config.start_from is not None and not list_records(config.start_from):
@@ -216,17 +224,25 @@ def _has_all_records(weights: Path) -> bool:
     return recorded >= {*(config.tree.devices if config.data.is_own else [CLOUD])}
 
 
-def describe_exported_split(weights: Path, is_noisy: bool) -> dict[str, Any]:
+def describe_exported_split(weights: Path) -> dict[str, Any]:
     """Return what an export's `model.json` says about the samples that a model has learnt.
 
     A checksum covers all samples of a device at once. So it recognizes a device's complete data,
-    but not a single sample. The noise of differential privacy would not cover it.
+    but not a single sample. Someone who knows all other samples can still confirm a guess of the
+    last one, which neither masks nor noise would prevent.
     """
     history = read_split_history(weights)
-    records = (_read_record(file)[1:] for file in list_records(weights))
-    checksums = {_compute_checksum(record) for record in records if len(record)}
-    history.checksums = [] if is_noisy else sorted(checksums.union(history.checksums))
+    if _is_known_to_lack_privacy(weights):
+        records = (_read_record(file)[1:] for file in list_records(weights))
+        history.checksums = sorted({_compute_checksum(record) for record in records if len(record)})
     return {HELD_OUT_SHARE_KEY: read_held_out_share(weights) or 0.0, **make_split_entry(history)}
+
+
+def _is_known_to_lack_privacy(weights: Path) -> bool:
+    """Return whether a model's run had no `privacy`; a node's model does not say that itself."""
+    if (run := _find_run_folder(weights)) is None:
+        return False
+    return not (read_stored_config(run).get("privacy") or read_model_records(run))
 
 
 def read_held_out_share(weights: Path) -> float | None:

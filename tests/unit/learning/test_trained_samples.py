@@ -198,6 +198,24 @@ def test_an_export_is_scored_on_the_held_out_part_of_its_data(tmp_path, data, ca
     assert UNKNOWN_SAMPLES_WARNING in caplog.text
 
 
+@pytest.mark.parametrize("noise", [{}, {"epsilon": 8, "ranges": {"*": [-3, 200]}}])
+@allow_warnings(NO_BETTER_THAN_BASELINE)
+def test_with_privacy_no_export_has_a_checksum(tmp_path, noise, without_onnx):
+    for start, name in enumerate("cba"):
+        write_rows(tmp_path, range(start, 200, 3))
+        (tmp_path / "a").rename(tmp_path / name)
+    privacy = {"kind": "secure-sum", **noise}
+    edges = [{"name": "e", "devices": ["a", "b", "c"]}]
+    exports = [train_and_export(tmp_path, "run", privacy=privacy, edges=edges, adapt={})]
+    # A deployed device has its state folder apart from the run.
+    shutil.copytree(tmp_path / "run/checkpoints", tmp_path / "state")
+    for state in (tmp_path / "run/checkpoints", tmp_path / "state"):
+        exports.append(tmp_path / f"{state.name}-export")
+        export_model(hierfl.load_model(state / "a.model"), exports[-1])
+    for folder in exports:
+        assert "checksums" not in (folder / "model.json").read_text()
+
+
 @allow_warnings(NO_BETTER_THAN_BASELINE, "optimistic")
 def test_an_export_that_held_out_other_rows_of_the_same_log_is_no_start(tmp_path, without_onnx):
     write_log(tmp_path)
