@@ -65,13 +65,21 @@ def has_changed_split(config: Config) -> bool:
         return False
     with suppress(ConfigError):  # a resumed run does not need its start model
         former = read_stored_model(resolve_model_file(config.start_from))
-        return former is not None and bool(_describe_other_split(former, config))
+        if former is None:
+            return False
+        if has_builtin_samples(config) and not _has_same_name_of_data(former, config):
+            return False  # a model that was pretrained on other data
+        return bool(_describe_other_split(former, config))
     return False
+
+
+def _has_same_name_of_data(former: StoredModel, config: Config) -> bool:
+    return former.config.data.dataset.name == config.data.dataset.name
 
 
 def _has_same_data(former: StoredModel, config: Config, facts: Facts) -> bool:
     if has_builtin_samples(config):
-        return former.config.data.dataset.name == config.data.dataset.name
+        return _has_same_name_of_data(former, config)
     before = former.facts.targets or former.facts.inputs
     now = facts.targets or facts.inputs
     if before is None or now is None or len(before.mean) != len(now.mean):

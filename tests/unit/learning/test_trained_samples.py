@@ -260,3 +260,16 @@ def test_the_alarms_of_learnt_rows_are_metrics_of_training(tmp_path):
     )
     assert "false_alarms" in new
     assert "train_false_alarms" in learnt and "false_alarms" not in learnt
+
+
+@allow_warnings(NO_BETTER_THAN_BASELINE, "data.validation was 0 ")
+def test_a_model_that_was_pretrained_on_other_data_can_be_continued(tmp_path):
+    def train(name, data, **keys):
+        topology = make_topology(tmp_path, **keys) | {"task": "classification", "data": data}
+        return str(hierfl.run(topology, out=tmp_path / name).folder)
+
+    pictures = np.random.default_rng(0).random((100, 1, 8, 8), np.float32)
+    np.savez(tmp_path / "other.npz", x=pictures, y=np.arange(100) % 10)
+    start = train("pretrained", {"root": str(tmp_path), "dataset": {"npz": {}}})
+    for name in ("tuned", "continued"):
+        start = train(name, {"dataset": "digits", "validation": 0.2}, start_from=start)
