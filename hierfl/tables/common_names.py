@@ -6,7 +6,8 @@ Names that are also usual as words, places or products, such as Mark, Victoria a
 import re
 from unicodedata import normalize
 
-_TITLES = "mr mrs dr prof herr frau mme sra"
+_TITLED_NAME_PATTERN = re.compile(r"(^|, ?)(mr|mrs|dr|prof|herr|frau|mme|sra)[. ]+[a-z]")
+"""A title alone is a category, as a form of address or as the MR of a scanner."""
 
 _GIVEN_NAMES = """
     aaron abdul ahmad ahmed aisha alan alejandro alex alexander ali alice amanda amina amir amit amy
@@ -37,15 +38,17 @@ _FAMILY_NAMES = """
     williams wilson wu yang yilmaz zhang zhao
 """
 
-_NAMES = frozenset(f"{_TITLES} {_GIVEN_NAMES} {_FAMILY_NAMES}".split())
+_NAMES = frozenset(f"{_GIVEN_NAMES} {_FAMILY_NAMES}".split())
 
 
 def begins_with_name(text: str) -> bool:
-    """Return whether a text, or its part after a comma, begins with a frequent name or title.
+    """Return whether a text, or its part after a comma, begins with a frequent or titled name.
 
     >>> [*map(begins_with_name, ("José Quispe", "LINDQVIST, Ana", "Dr. Oz", "San Jose", "DR-2"))]
     [True, True, True, False, False]
     """
     letters = normalize("NFKD", text).encode("ascii", "ignore").decode().lower()
     first_words = re.findall(r"(?:^|, ?)([a-z]+)", letters)
-    return not (re.search(r"\d", text) or _NAMES.isdisjoint(first_words))
+    if re.search(r"\d", text):
+        return False
+    return bool(_TITLED_NAME_PATTERN.search(letters)) or not _NAMES.isdisjoint(first_words)
