@@ -21,7 +21,14 @@ from hierfl.runs.failure import read_failure
 
 # An edge's error reaches the cloud as a text, without its class.
 _NO_BALLOT_PATTERN = re.compile(r"(no device|only 0 devices) of \S+ could vote")
-_ABSENCE_TEXT = "did not answer within"
+
+_PASSING_FAULT_PATTERN = re.compile(
+    r"\[Errno -?\d+\]|(OS|Memory|Connection\w*|Timeout|URL|HTTP)Error|out of memory"
+    r"|can't allocate memory|No space left|Disk quota|Read-only file system|Input/output error"
+    r"|cannot write|file write failed|inline_container"  # the last two are from `torch.save`
+    r"|did not (answer within|reply before)|are left|at another edge"
+)
+"""Matches a lack of space, memory, network or nodes, which can end without the user's doing."""
 
 _NUMBER_PATTERN = re.compile(r"\d[\w.,]*")
 """Matches counts, rounds and addresses, which can differ between two attempts."""
@@ -50,7 +57,7 @@ def end_restarts_if_failure_recurs(out: Path | None) -> Iterator[None]:
 
 
 def _is_fault_of_training(error: RunFailed) -> bool:
-    if _ABSENCE_TEXT in error.message:
+    if _PASSING_FAULT_PATTERN.search(error.message):
         return False
     return isinstance(error, TrainingFailed) or bool(_NO_BALLOT_PATTERN.search(error.message))
 

@@ -7,7 +7,7 @@ import pytest
 from hierfl.apps.early_end import ServerAppFailed
 from hierfl.apps.final_model import ModelNotFinite
 from hierfl.cli import recurring_failure
-from hierfl.errors import HierflError, RunFailed
+from hierfl.errors import HierflError, RunFailed, TrainingFailed
 from hierfl.process.compose_origin import ORIGIN_VARIABLE
 from hierfl.process.program import SERVICE_VARIABLE
 from hierfl.runs.failure import record_failure
@@ -31,6 +31,13 @@ def fail(folder: Path, error: HierflError) -> int:
         (ServerAppFailed, "the ServerApp failed: KeyError: <Net at 0x7f{}>", 2),
         (RunFailed, "east: no device of east could vote in round {}", 2),
         (ServerAppFailed, "the ServerApp failed\neast had failed: a did not answer within 9 s", 1),
+        (ServerAppFailed, "the ServerApp failed: OSError: [Errno 28] No space left on device", 1),
+        (ServerAppFailed, "the ServerApp failed: RuntimeError: data/{}: file write failed", 1),
+        (ServerAppFailed, "the ServerApp failed: torch.OutOfMemoryError: CUDA out of memory", 1),
+        (ServerAppFailed, "the ServerApp failed\na had failed: the node did not reply before", 1),
+        (TrainingFailed, "every node failed; a said: URLError: <urlopen error timed out>", 1),
+        (TrainingFailed, "every node failed; a said: OSError; with privacy, only the", 1),
+        (TrainingFailed, "every node failed; a said: KeyError: 'lr'", 2),
         (RunFailed, "east did not connect within 600 s", 1),
     ],
 )
