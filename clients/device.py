@@ -30,6 +30,7 @@ from flwr.clientapp import ClientApp
 from hierfl.algorithms.base import Step
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore
+from hierfl.checkpoint.sync_rule import are_steps_named
 from hierfl.clients.location import DeviceLocation
 from hierfl.clients.masked_sums import MaskedSumResponder
 from hierfl.clients.recovery import DeviceRecovery
@@ -108,8 +109,9 @@ class TrainingDevice(RoundFollower):
         progress = self.round_state
         progress.voted = step
         at = self.location.make_step(self.start, step)
-        if self._counts_late_ballots:
+        if self._has_named_steps:
             progress.answered_steps.append(step)
+        if self._counts_late_ballots:
             at = replace(at, first_step=progress.first_step or step)
         ballot = self.replica.compute_ballot(at, self._may_be_last_ballot(step))
         if self._counts_late_ballots and not ballot.abstains:
@@ -200,7 +202,10 @@ class TrainingDevice(RoundFollower):
         self._has_round_time = config.algorithm.round_time is not None
         self._counts_late_ballots = config.quorum.counts_late_ballots
         self._max_steps = config.algorithm.most_steps
-        self._recovery = DeviceRecovery(self.replica, self.location, self._max_steps)
+        self._has_named_steps = are_steps_named(config)
+        self._recovery = DeviceRecovery(
+            self.replica, self.location, self._max_steps, self._has_named_steps
+        )
         hides_sample_count = config.is_masked and config.data.is_own
         self._examples = 1 if hides_sample_count else self._trainer.examples
 
@@ -245,14 +250,14 @@ class TrainingDevice(RoundFollower):
             weight = request.devices * examples / request.examples
             self.start = replace(self.start, weight=weight)
             round_state.weighted = True
-            if self._counts_late_ballots:
+            if self._has_named_steps:
                 self._recovery.note_answered_steps()
         return None
 
     def _has_uncounted_ballot(self, request: pb.StepRequest) -> bool:
-        """Return whether a request shows that one of the device's ballots was lost on its way.
+        """Return whether a request names other steps than those of the device's ballots.
 
-        Error feedback has taken that ballot for sent, so the device must take it back.
+        A request or a ballot was lost then. The device must make up for it, or take it back.
         """
         answered = self.round_state.answered_steps
         return bool(request.examples and answered and answered != [*request.answered_steps])
@@ -303,10 +308,11 @@ class TrainingDevice(RoundFollower):
             self._recovery.note_lost_model()
             return False
         # No edge can tell a device that has missed a whole round which of its ballots have counted.
-        has_unknown_state = self._counts_late_ballots and start.round > self.start.round + 1
+        has_unknown_state = self._has_named_steps and start.round > self.start.round + 1
         # If the run starts over, the state is that of later rounds.
         if start.round == 1 or has_unknown_state:
             self.replica.reset_algorithm_state()
+            self._recovery.reset_round = start.round if has_unknown_state else 0
         self._join_placed_cluster(base)
         self._recovery.note_next_round()
         self._begin_round(start, DeviceRoundState(base.rests))
@@ -353,6 +359,7 @@ class TrainingDevice(RoundFollower):
             evaluated=evaluated,
             privacy=[] if self._ledger is None else encode_history(self._ledger.history),
             warnings=[*self._check_model_state(), *self._slow_evaluation.list_notes()],
+            reset_round=self._recovery.reset_round,
         )
 
     def _check_model_state(self) -> list[str]:
@@ -417,7 +424,7 @@ class TrainingDevice(RoundFollower):
             check_round_and_step(round_, self._total_rounds, step, self._max_steps)
         last_step = len(redo.decisions) + 1 if self._has_round_time else self._max_steps
         decisions = redo.decisions
-        if self._counts_late_ballots:
+        if self._has_named_steps:
             if self._has_begun and not redo.answered_steps:
                 self._restart_round(round_)
             if not redo.answered_steps or redo.answered_steps == self.round_state.answered_steps:
@@ -438,7 +445,7 @@ class TrainingDevice(RoundFollower):
                 most_examples=redo.most_examples,
             )
         )
-        if has_lost_state and not self._counts_late_ballots:
+        if has_lost_state and not self._has_named_steps:
             self._recovery.note_redone_round()
         return Redone()
 

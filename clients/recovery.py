@@ -3,7 +3,7 @@
 A checkpoint holds the device's state at a round's start. The edge's decisions bring the weights up
 to date, but not the momentum, which depends on each gradient. So a device that has lost its state
 computes its earlier ballots again, from the same minibatches. A device that was only slow skips
-these ballots. If late ballots count, the edge says which ballots the device had sent.
+these ballots. If a run can go on without a node, the edge names the steps of the device's ballots.
 """
 
 from __future__ import annotations
@@ -28,17 +28,27 @@ class DeviceRecovery:
         replica: the device's copy of the model, with its algorithm state.
         location: the device's cluster.
         last_step: see the attribute.
+        has_named_steps: the run's `are_steps_named`.
 
     Attributes:
         last_step: the round's last step. With `round_time`, only the next base tells which step was
             the last.
         has_gone_back: whether the device has returned to the round's start. If the edge then moves
             on before the device's last vote, the cause is a restart, not a late vote.
+        reset_round: see `BaseAck`.
     """
 
-    def __init__(self, replica: BaseReplica, location: DeviceLocation, last_step: int) -> None:
+    def __init__(
+        self,
+        replica: BaseReplica,
+        location: DeviceLocation,
+        last_step: int,
+        has_named_steps: bool = False,
+    ) -> None:
         self.last_step = last_step
         self.has_gone_back = False
+        self.reset_round = 0
+        self._has_named_steps = has_named_steps
         self._replica = replica
         self._location = location
         self._is_in_step = False  # whether the state has the effect of all ballots that were sent
@@ -79,8 +89,8 @@ class DeviceRecovery:
 
     def must_repeat_round(self, progress: DeviceRoundState) -> bool:
         """Return whether the device must repeat its round before it can begin the next one."""
-        if self._has_reconnected and progress.answered_steps:
-            return True  # the edge's request to repeat it says whether the last ballot has counted
+        if self._has_named_steps and self._has_reconnected and not progress.rests:
+            return True  # the edge's request to repeat it names the steps that count
         was_only_late = self._is_in_step and not self.has_gone_back
         return progress.voted < self.last_step and not (progress.rests or was_only_late)
 
@@ -103,6 +113,8 @@ class DeviceRecovery:
     def make_checkpoint(self, run: str, start: Step, progress: DeviceRoundState) -> Checkpoint:
         """Return the state at the start of a round; arrays are not copied."""
         checkpoint = self._replica.to_checkpoint(run, start, progress.rests)
+        if self.reset_round:
+            checkpoint = _add_values(checkpoint, reset_round=self.reset_round)
         if self._location.can_move:
             checkpoint = _add_values(checkpoint, placement=self._location.placement.to_text())
         return self._add_selection(checkpoint)
@@ -117,6 +129,9 @@ class DeviceRecovery:
         start, rests = self._replica.restore_checkpoint(checkpoint, at)
         values = checkpoint.values
         self._location.join_cluster(str(values.get("placement", "")), _get_selection(checkpoint))
+        self.reset_round = 0
+        if "reset_round" in values:
+            self.reset_round = checkpoint.get_value("reset_round", int)
         self.note_repeated_round()
         return start, DeviceRoundState(rests)
 

@@ -70,6 +70,7 @@ class RoundMetrics:
         evaluated_on: `Coverage.to_json` of the metrics; None if the model was not evaluated.
         away: the edge of each device that took part at another edge than its own; None: no device.
         absent: the nodes that have not taken part in the round; None if all have.
+        openers: see `RoundResult`.
         missed_rounds: by node, the rounds so far from which it was absent; not in the file.
         quantities: the numbers that the algorithm logs, by name; None if there are none.
         network_bytes: the IP bytes so far; see `Summary`.
@@ -94,6 +95,7 @@ class RoundMetrics:
     edge_steps: Mapping[str, int] | None = None
     evaluated_on: Mapping[str, Any] | None = None
     absent: Sequence[str] | None = None
+    openers: Sequence[str] | None = None
     missed_rounds: Mapping[str, int] | None = None
     away: Mapping[str, str] | None = None
     quantities: Figures | None = None

@@ -188,6 +188,7 @@ class RunWriter:
             bytes=result.traffic.count_by_link("payload"),
             quorum=result.voters,
             away=result.away or None,
+            openers=result.openers,
             quantities=result.quantities or None,
             strategy_metrics=result.strategy_metrics or None,
             absent=[name for name in result.absent if name in missed] or None,

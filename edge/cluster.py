@@ -28,7 +28,7 @@ from hierfl.algorithms.opening import get_round_opening
 from hierfl.algorithms.outvoted_classes import is_decided_by_majority
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore
-from hierfl.checkpoint.sync_rule import can_rounds_differ, can_sync_in_background
+from hierfl.checkpoint.sync_rule import are_steps_named, can_rounds_differ, can_sync_in_background
 from hierfl.config import CLOUD, Config
 from hierfl.config.data_section import MAX_DEVICE_EXAMPLES
 from hierfl.edge.acknowledgement import AckMerger
@@ -323,7 +323,7 @@ class EdgeCluster(InnerNodeFollower):
         if (selector := self._participants.selector) is not None:
             selector.record_round(self.start.round, examples, voting.compute_device_losses())
         self._recovery.keep_round(voting.journal, parent_opening)
-        self._account.record_finished_round(self.run_id, voting)
+        self._account.record_finished_round(self.run_id, voting, self._coordinator)
         self._shares.add_samples(get_claimed_examples(self._coordinator))  # with the late devices
 
     def _encode_turnout(self, voting: VotingRound) -> str:
@@ -371,6 +371,8 @@ class EdgeCluster(InnerNodeFollower):
         # The edge acknowledged the previous base but made no report: the parent skipped that round.
         if self._ack is not None and self._report is None:
             self._account.record_skipped_round(self.run_id)
+            if are_steps_named(self._config):  # so that no device asks for that round's steps
+                self._recovery.keep_round(DecisionJournal(self.start.round, (0, 0, 0), b""), b"")
         self._enter_round(start)
         self._recovery.save_decisions(self.run_id, start.round - 1, self._checkpoints)
         self._model.hash_during(self._save_round_start)

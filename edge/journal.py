@@ -27,8 +27,8 @@ class DecisionJournal:
         opening_answer: the argument `answer`.
         step: the open step, from 1.
         decisions: the decisions of the closed steps.
-        answered_steps: if late ballots count, the steps whose requests each device has answered, by
-            name; otherwise empty. A restarted device computes the ballots of these steps again.
+        answered_steps: by name, each device's `StepRequest.answered_steps`; empty unless
+            `are_steps_named`. A restarted device computes the ballots of these steps again.
     """
 
     def __init__(self, round_: int, electorate: tuple[int, int, int], answer: bytes) -> None:

@@ -389,7 +389,7 @@ class RegionNode(InnerNodeFollower):
             result = rounds.close_round(
                 WeightedMean().aggregate(rounds.state, rounds.collect_reports())
             )
-            self._record_reports(rounds.coordinator)
+            self._record_reports(rounds.coordinator, result.openers)
             self._round_totals.add(result, self._names_below)
             self._round_turnout.add_round(rounds.collect_turnouts())
             if rounds.state.round == end_round:
@@ -399,13 +399,13 @@ class RegionNode(InnerNodeFollower):
             rounds.advance_base(rounds.round_start)
             requests = rounds.open_round(self.start.lr)
 
-    def _record_reports(self, children: RoundCoordinator) -> None:
+    def _record_reports(self, children: RoundCoordinator, openers: list[str] | None) -> None:
         """Record for `hierfl replay` whose reports have counted, unless all always do."""
         if self._saves_finished_rounds and self._checkpoints is not None:
             names = self._grid.names
             examples = {names[node]: children.acks[node].examples for node in children.reports}
             record = RoundRecord(children.round, children.hash[:16], {1: StepVoters(examples)}, [])
-            self._record_round(self.run_id, record)
+            self._record_round(self.run_id, replace(record, openers=openers))
 
     def _make_report(self, rounds: RoundRunner, traffic: TierTraffic) -> Report:
         """Return the report, once the children's rounds are over.

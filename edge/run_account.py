@@ -66,7 +66,9 @@ class ClusterAccount:
         """Record that the round which `begin_round` has noted had no steps."""
         self._record_round(run, self._begun_round)
 
-    def record_finished_round(self, run: str, voting: VotingRound) -> None:
+    def record_finished_round(
+        self, run: str, voting: VotingRound, devices: RoundCoordinator
+    ) -> None:
         """Record the voters and decisions of the round that `begin_round` has noted."""
         self._faults += FaultCounts(abstained=voting.abstained)
         decisions = [compute_decision_crc(decision) for decision in voting.journal.decisions]
@@ -75,6 +77,11 @@ class ClusterAccount:
             voters_by_step=voting.electorates,
             decisions=decisions,
             late_ballots=voting.late_ballots,
+            resets={
+                devices.grid.names[node_id]: ack.reset_round
+                for node_id, ack in devices.acks.items()
+                if ack.reset_round
+            },
         )
         self._record_round(run, record)
 

@@ -26,6 +26,7 @@ from itertools import chain
 import numpy as np
 
 from hierfl.algorithms.base import Algorithm, State, Step
+from hierfl.checkpoint.sync_rule import are_steps_named
 from hierfl.config import Config
 from hierfl.edge.journal import DecisionJournal
 from hierfl.errors import PayloadError, RunFailed, sanitize_peer_message
@@ -110,6 +111,7 @@ class VotingRound:
         self._turnout: tuple[object, ...] = ({}, (), ())  # as last recorded in `electorates`
         self._counts_late_ballots = config.quorum.counts_late_ballots
         self.late_ballots: list[LateBallot] | None = [] if self._counts_late_ballots else None
+        self._names_asked_steps = are_steps_named(config) and not self._counts_late_ballots
         self._is_last_step = self._max_steps == 1
         self.abstained = 0
         self.abstaining: dict[str, str] = {}
@@ -148,9 +150,6 @@ class VotingRound:
         voter: VoterState[np.ndarray] = child.voter
         if not voter.claimed:
             return None
-        if self._counts_late_ballots and voter.answered < voter.asked < self.journal.step:
-            # A ballot may have been lost with its connection, and the device must take it back.
-            voter.informed = False
         request = self.journal.get_request(voter.applied, not voter.informed, child.name)
         # A repeated request counts as recovery, so that a faulty device cannot cause endless
         # traffic.
@@ -203,6 +202,7 @@ class VotingRound:
                 "lr. An algorithm that raises Abstention must let one device vote in each step.",
             )
         self._record_turnout(step)
+        self._record_requests(step)
         self.journal.close_step(self._edge_round.decide(self._get_open_step()))
         self._min_step_ballots = min(self._min_step_ballots, ballots)
         self._ballot_count = 0
@@ -377,6 +377,13 @@ class VotingRound:
         if turnout != self._turnout:
             self.electorates[step] = StepVoters(*turnout)
             self._turnout = turnout
+
+    def _record_requests(self, step: int) -> None:
+        """Record who was asked in a step; even a late ballot changes its device's state."""
+        if self._names_asked_steps:
+            for child in self._roster:
+                if child.voter.asked == step:
+                    self.journal.answered_steps.setdefault(child.name, []).append(step)
 
     def _record_answer(self, node_id: int, asked: int) -> None:
         """If late ballots count, record that a device's answer to the step `asked` has counted."""

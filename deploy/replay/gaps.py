@@ -1,16 +1,18 @@
 """Finds out, before a replay, whether a run's records can determine all of its steps.
 
 The records say whose ballots counted. A device's momentum and residuals also depend on the ballots
-that it computed but that did not count, and a fault can add or remove such ballots: a restarted
-device returns to its checkpoint and computes missed ballots afterwards, and a request can be lost
-with its connection. This matters only once that device votes again. If late ballots count, the
-edge tells a device which ballots to keep, so only a device that misses a whole round is in doubt.
+that it computed but that did not count. Where `are_steps_named`, a device's state holds exactly the
+ballots of the record. Otherwise, and if devices move, a fault can add or remove such ballots: a
+restarted device returns to its checkpoint and computes missed ballots afterwards, and a request can
+be lost with its connection. This matters only once that device votes again.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator, Mapping
 
+from hierfl.checkpoint.sync_rule import are_steps_named, can_children_be_left_out
 from hierfl.config import CLOUD, Config
 from hierfl.config.features import AlgorithmTrait
 from hierfl.deploy.replay.grid import collect_participants
@@ -41,13 +43,27 @@ def iter_record_gaps(
     has_restarts = bool(faults.get("restarts"))
     for edge, rounds in records.items():
         yield from _iter_edge_gaps(config, edge, rounds, absent)
-        yield from _iter_parent_gaps(config, edge, reported, bool(faults.get("late")))
-    if has_restarts or faults.get("reconnects") or config.failover is not None:
-        yield from _iter_returning_devices(config, records, absent, has_restarts)
-    for rounds in records.values():
-        yield from _iter_arrivals_between_rounds(rounds)
+        yield from _iter_parent_gaps(config, edge, reported)
+        if config.failover is None and can_children_be_left_out(config):
+            yield from _iter_unfinished_rounds(config, edge, rounds, reported)
+    if _can_lose_ballots(config):
+        if has_restarts or faults.get("reconnects") or config.failover is not None:
+            yield from _iter_returning_devices(config, records, absent, has_restarts)
+        for rounds in records.values():
+            yield from _iter_arrivals_between_rounds(rounds)
+    has_opening = AlgorithmTrait.NEEDS_AVERAGE in find_run_setup(config).traits
+    if has_restarts and has_opening and can_children_be_left_out(config):
+        yield (
+            "a node was started again; unless it was a device, it may have opened the round of "
+            "that restart twice, with the gradients of different nodes"
+        )
     if has_restarts and faults.get("lost"):
         yield "a node was started again, and a node has lost its state (`faults.lost`)"
+
+
+def _can_lose_ballots(config: Config) -> bool:
+    """Return whether a fault can leave a device with other ballots than the record has."""
+    return config.moves_devices or not are_steps_named(config)
 
 
 def _iter_edge_gaps(
@@ -66,7 +82,8 @@ def _iter_edge_gaps(
             yield f"the record of {edge} lacks steps of round {round_}"
         # With `failover`, an edge and its devices undo such a round; a region does not.
         is_undone = config.failover is not None and parent not in names
-        if edge in names and not is_undone and max(rounds, default=0) >= own_rounds[0]:
+        has_worked = edge in names and max(rounds, default=0) >= own_rounds[0]
+        if has_worked and not is_undone and _can_lose_ballots(config):
             yield f"{edge} may have worked on round {round_}, which ended without it"
     for record in rounds.values():
         # After a power cut, an edge may repeat a round that has counted; see `FinishedRound`.
@@ -74,9 +91,7 @@ def _iter_edge_gaps(
             yield f"{edge} has run its round {record.round} twice, with different votes"
 
 
-def _iter_parent_gaps(
-    config: Config, edge: str, reported: CountedReports, has_late_replies: bool
-) -> Iterator[str]:
+def _iter_parent_gaps(config: Config, edge: str, reported: CountedReports) -> Iterator[str]:
     parent = config.tree.parent_of(edge)
     siblings = len(config.tree.children[parent])
     if config.failover is not None or count_needed_children(config, parent) == siblings:
@@ -84,10 +99,29 @@ def _iter_parent_gaps(
     if parent not in reported:
         yield f"{parent} can end a round without {edge}, and its record is missing"
     # The cloud names an edge as absent only if it has missed all of its region's rounds.
-    elif parent != CLOUD and any(edge not in names for names in reported[parent].values()):
-        yield f"{edge} may have worked on a round of {parent} that ended without it"
-    if has_late_replies and AlgorithmTrait.NEEDS_AVERAGE in find_run_setup(config).traits:
-        yield f"replies were late, and {parent} does not record whose gradients opened a round"
+    elif parent != CLOUD and _can_lose_ballots(config):
+        for round_, names in reported[parent].items():
+            if edge not in names:
+                yield f"{edge} may have worked on round {round_} of {parent}, which left it out"
+
+
+def _iter_unfinished_rounds(
+    config: Config, edge: str, rounds: Mapping[int, RoundRecord], reported: CountedReports
+) -> Iterator[str]:
+    """Yield a phrase for each round on which an edge has worked, but which its region gave up.
+
+    The edge keeps the state of that work. A replay runs a region's round whole or not at all.
+    """
+    tree = config.tree
+    per_round = tree.find(edge).rounds
+    name = edge
+    while (name := tree.parent_of(name)) != CLOUD:
+        region = tree.find(name)
+        for number, record in sorted(rounds.items()):
+            last = math.ceil(number * region.rounds / per_round) * region.node.rounds
+            if record.decisions and last not in reported.get(name, ()):
+                round_ = math.ceil(number / per_round)
+                yield f"{name} did not finish round {round_}, on which {edge} has worked"
 
 
 def _iter_arrivals_between_rounds(rounds: Mapping[int, RoundRecord]) -> Iterator[str]:

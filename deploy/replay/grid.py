@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import Enum
 
 from flwr.app import Message
 
+from hierfl.edge.voting import VotingRound
 from hierfl.link import link_pb2 as pb
 from hierfl.link.base_grid import PendingReplies, StepEventIterator
 from hierfl.link.memory_grid import MemoryGrid
@@ -96,6 +97,7 @@ class ReplayClusterGrid(RecordedGrid):
         joined: the devices that have joined the run, at any edge. All of these devices take part in
             a round without a record, such as the round that sends the final model. None: the
             devices that `rounds` names or, without any rounds, all devices.
+        has_named_steps: the run's `are_steps_named`.
 
     Attributes:
         sampled_by_round: `RoundRecord.sampled` of the rounds that have it.
@@ -106,6 +108,7 @@ class ReplayClusterGrid(RecordedGrid):
         devices: Mapping[str, RequestResponder],
         rounds: Mapping[int, RoundRecord],
         joined: Collection[str] | None = None,
+        has_named_steps: bool = False,
     ) -> None:
         if joined is None and rounds:
             joined = collect_participants(rounds.values())
@@ -115,6 +118,8 @@ class ReplayClusterGrid(RecordedGrid):
             number: record.sampled for number, record in rounds.items() if record.sampled
         }
         self._round = 0
+        self._has_named_steps = has_named_steps
+        self._resets = {reset for record in rounds.values() for reset in record.resets.items()}
 
     def get_participation(self, name: str, message: Message) -> Participation:
         self._round = parse_round(message)
@@ -122,7 +127,12 @@ class ReplayClusterGrid(RecordedGrid):
         first = recorded.initial_voters if recorded else None
         if first is None or name in first.examples:
             return Participation.IN_TIME
-        return Participation.LATE if name in first.late else Participation.NONE
+        if self._has_named_steps and recorded and recorded.late_ballots is None:
+            # A device that has kept its state has got each round's base, however late.
+            is_late = (name, self._round + 1) not in self._resets
+        else:
+            is_late = name in first.late
+        return Participation.LATE if is_late else Participation.NONE
 
     def now(self) -> float:
         """Return the time in seconds; always 0 in a recorded round, so that no timeout ends it."""
@@ -133,6 +143,9 @@ class ReplayClusterGrid(RecordedGrid):
         recorded = self._rounds.get(self._round)
         if recorded is not None and recorded.late_ballots is not None:
             return super().steps(_LateBallotStepRound(round_, recorded, joined), timeout)
+        if recorded is not None and self._has_named_steps:
+            assert isinstance(round_, VotingRound)
+            return super().steps(_NamedStepRound(round_, recorded, joined), timeout)
         return super().steps(_RecordedStepRound(round_, recorded, joined), timeout)
 
 
@@ -188,6 +201,28 @@ class _RecordedStepRound(StepRound):
 
     def _get_recorded_voters(self) -> StepVoters:
         return self._recorded.get_voters(self._step) if self._recorded else StepVoters({})
+
+
+class _NamedStepRound(_RecordedStepRound):
+    """A recorded round in which a device has computed only the ballots that it was asked for."""
+
+    def __init__(
+        self, round_: VotingRound, recorded: RoundRecord, names: Mapping[int, str]
+    ) -> None:
+        super().__init__(round_, recorded, names)
+        self._add_voter = round_.add_voter
+        self._unasked = set()
+        self._known = {*recorded.initial_voters.examples}
+
+    def voters(self) -> Iterable[int]:
+        # A device that gets the base during the round changes the others' weights at once.
+        examples = self._get_recorded_voters().examples
+        for node_id, name in self._names.items():
+            if name in examples and name not in self._known:
+                self._known.add(name)
+                if name in self._get_recorded_voters().absent:
+                    self._add_voter(node_id, examples[name])
+        return super().voters()
 
 
 class _LateBallotStepRound(_RecordedStepRound):
@@ -248,6 +283,7 @@ class ReplayUpperTierGrid(RecordedGrid):
         recorded: by child, the rounds whose base it got, and whether it ran them. Other children
             are taken to have run the rounds in which their reports counted.
         reported: round -> the children whose reports counted; in other rounds, all reports counted.
+        openers: see `GridWithOpeners`.
     """
 
     def __init__(
@@ -255,18 +291,21 @@ class ReplayUpperTierGrid(RecordedGrid):
         children: Mapping[str, RequestResponder],
         recorded: Mapping[str, Mapping[int, bool]],
         reported: Mapping[int, Collection[str]],
+        openers: Mapping[int, Sequence[str]] | None = None,
     ) -> None:
+        self.openers = openers or {}
         self._recorded = {name: rounds for name, rounds in recorded.items() if name in children}
         self._reported = reported
         self._rounds = set(reported).union(*self._recorded.values())
-        super().__init__(
-            children, {*self._recorded}.union(*reported.values()) if reported else None
-        )
+        joined = {*self._recorded}.union(*reported.values(), *self.openers.values())
+        super().__init__(children, joined if reported else None)
 
     def get_participation(self, name: str, message: Message) -> Participation:
         round_ = parse_round(message)
         counted = name in self._reported.get(round_, [name])
         is_base = message.metadata.message_type == "train.base"
+        if is_base and name in self.openers.get(round_, ()):
+            return Participation.IN_TIME
         own_rounds = self._recorded.get(name, {round_: True} if counted else {})
         if round_ in self._rounds and not own_rounds.get(round_):
             return Participation.LATE if round_ in own_rounds and is_base else Participation.NONE

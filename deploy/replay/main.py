@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
 from hierfl.checkpoint.store import CheckpointStore
+from hierfl.checkpoint.sync_rule import are_steps_named
 from hierfl.cloud.flower_strategy.aggregation import check_strategy_allows_replay
 from hierfl.cloud.views.base import Event, RoundEvaluated, RunFinished, View
 from hierfl.config import CLOUD, Config
@@ -111,6 +112,7 @@ class _RecordedRun:
             regions without a record are missing.
         placements: with `failover`, where the devices were, by the edges' parent and by round.
         absent: by round, the nodes whose work did not count.
+        openers: by the cloud or region and by round, `RoundResult.openers` if it is not None.
     """
 
     config: Config
@@ -119,6 +121,7 @@ class _RecordedRun:
     reported: Mapping[str, Mapping[int, list[str]]]
     placements: Mapping[str, Mapping[int, PlacementRecord]]
     absent: Mapping[int, set[str]]
+    openers: Mapping[str, Mapping[int, Sequence[str]]]
 
     @classmethod
     def from_folder(cls, config: Config, folder: Path) -> _RecordedRun:
@@ -126,12 +129,21 @@ class _RecordedRun:
         lines, _ = read_metrics(folder / RunFiles.METRICS)
         records = _read_step_records(config, folder)
         reported = {CLOUD: {line["round"]: line["quorum"] for line in lines if line.get("quorum")}}
+        columns = {line["round"]: get_line_columns(line) for line in lines}
+        openers = {
+            CLOUD: {
+                number: line["openers"] for number, line in columns.items() if "openers" in line
+            }
+        }
         for region in records.keys() - config.tree.clusters.keys():
             rounds = records.pop(region).items()
             reported[region] = {number: [*made.initial_voters.examples] for number, made in rounds}
+            openers[region] = {
+                number: made.openers for number, made in rounds if made.openers is not None
+            }
         placements = _read_placement_records(config, folder)
-        absent = {line["round"]: {*get_line_columns(line).get("absent", ())} for line in lines}
-        return cls(config, folder, records, reported, placements, absent)
+        absent = {number: {*line.get("absent", ())} for number, line in columns.items()}
+        return cls(config, folder, records, reported, placements, absent, openers)
 
     def collect_devices(self) -> set[str]:
         """Return the devices whose data are needed; print a note for each edge without a record.
@@ -143,6 +155,7 @@ class _RecordedRun:
         never_joined: set[str] = set()
         if self.reported[CLOUD]:
             never_joined = set(tree.children[CLOUD]).difference(*self.reported[CLOUD].values())
+        never_joined.difference_update(*self.openers[CLOUD].values())
         for record in self.placements.get(CLOUD, {}).values():
             never_joined.intersection_update(record.missing)  # the others have received a base
         unrecorded = tree.clusters.keys() - self.records.keys() - never_joined
@@ -167,13 +180,14 @@ class _RecordedRun:
         `devices` is the result of `collect_devices`.
         """
         if parent in self.config.tree.clusters:
-            return ReplayClusterGrid(children, self.records.get(parent, {}), devices)
+            rounds = self.records.get(parent, {})
+            return ReplayClusterGrid(children, rounds, devices, are_steps_named(self.config))
         reported = self.reported.get(parent, {})
         if parent in self.placements:
             return ReplayPlacedGrid(children, self.placements[parent], reported)
         known = children.keys() & {*self.records, *self.reported}
         recorded = {name: self._list_begun_rounds(name) for name in known}
-        return ReplayUpperTierGrid(children, recorded, reported)
+        return ReplayUpperTierGrid(children, recorded, reported, self.openers.get(parent))
 
     def _list_begun_rounds(self, node: str) -> dict[int, bool]:
         """Return the rounds whose base an edge or a region got, and whether it finished each."""

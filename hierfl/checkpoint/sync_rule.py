@@ -11,11 +11,26 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.boards import list_gateways
 
 
+def can_children_be_left_out(config: Config) -> bool:
+    """Return whether some parent can go on without one of its children."""
+    return min(config.quorum.devices, config.quorum.edges) < 1 or bool(config.tree.min_children)
+
+
+def are_steps_named(config: Config) -> bool:
+    """Return whether an edge names the steps whose ballots a device's state must hold.
+
+    Otherwise a restarted device computes the ballots of all steps. A device that moves to another
+    edge undoes its round instead.
+    """
+    return config.quorum.counts_late_ballots or (
+        can_children_be_left_out(config) and not config.moves_devices
+    )
+
+
 def can_rounds_differ(config: Config) -> bool:
     """Return whether a repeated round can have another result, as timing decides who counts."""
     return bool(
-        min(config.quorum.devices, config.quorum.edges) < 1
-        or config.tree.min_children
+        can_children_be_left_out(config)
         or config.moves_devices
         or config.repeat is not None  # such a run resumes without the nodes that are missing
         or config.algorithm.round_time is not None

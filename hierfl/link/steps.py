@@ -283,7 +283,10 @@ class StepExchange:
     @_end_round_on_error
     def handle_disconnect(self, node_id: int) -> None:
         """Forget the pending request of a child that has disconnected; the step may be over."""
-        self._roster.of(node_id).asked = None
+        child = self._roster.of(node_id)
+        child.asked = None
+        # A request or a ballot may have been lost, so the next request says which steps count.
+        child.voter.informed = False
         if self._waiter is not None:
             self._waiter.mark_disconnected(node_id)
             self._close_finished_steps()

@@ -100,6 +100,8 @@ class BaseAck:
         late_devices: from edges and regions, the number of devices below that are still connected,
             but have not answered in time.
         device_samples: from edges and regions, `encode_samples` of the devices below.
+        reset_round: from devices, the last round that the device began with zero momentum and
+            residuals, because it had missed the round before; 0: there is none.
     """
 
     hash: str
@@ -119,6 +121,7 @@ class BaseAck:
     warnings: list[str] = field(default_factory=list)
     late_devices: int = 0
     device_samples: str = ""
+    reset_round: int = 0
 
 
 @dataclass(frozen=True)
@@ -145,7 +148,7 @@ class Redo:
         most_examples: the largest number of samples that counts for a device; 0: no limit.
         decisions: the decisions of all steps but the last.
         opening: the edge's answer to the gradients that devices may send before the first step.
-        answered_steps: with `quorum.late: count`, see `StepRequest.answered_steps`.
+        answered_steps: see `StepRequest.answered_steps`.
     """
 
     examples: int

@@ -95,6 +95,7 @@ class RoundCoordinator:
         is_region_model: whether the base comes from a region. A region that loses its disk or
             repeats a round makes another base for the same round, which absent nodes miss.
         find_answered_steps: returns `Redo.answered_steps` for the child with a name.
+        openers: the node ids of the children whose payloads `combine_openings` has combined.
     """
 
     grid: BaseGrid
@@ -110,6 +111,7 @@ class RoundCoordinator:
     children_build_model: bool = False
     is_region_model: bool = False
     find_answered_steps: Callable[[str], list[int]] = lambda name: []
+    openers: list[int] = field(default_factory=list)
     _request: Round | None = None  # once the round has started
     _buffers: np.ndarray = field(default_factory=lambda: np.empty(0, np.float32))
 
@@ -550,18 +552,25 @@ class RoundCoordinator:
         """
         return bound_histories(decode_history(ack.privacy) for ack in self.acks.values())
 
-    def combine_openings(self, combine: OpeningCombiner) -> bytes:
+    def combine_openings(self, combine: OpeningCombiner, ignored: Set[int] = frozenset()) -> bytes:
         """Combine the gradient payloads that the children sent before the round's first step.
 
         Only some algorithms have this exchange, the round's opening. Children are weighted by their
         samples, and a malformed payload is left out. The result is b"" if there is no payload.
 
+        Args:
+            combine: combines the payloads.
+            ignored: the node ids of children whose payloads do not count.
+
         Raises:
             RunFailed: if there is no quorum any longer.
         """
         while senders := {
-            node_id: ack.opening for node_id, ack in self.acks.items() if ack.opening
+            node_id: ack.opening
+            for node_id, ack in self.acks.items()
+            if ack.opening and node_id not in ignored
         }:
+            self.openers = [*senders]
             counted = self.count_examples()
             total = sum(counted[node_id] for node_id in senders)
             try:

@@ -18,12 +18,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import Protocol, runtime_checkable
 
 import numpy as np
 from flwr.app import Message
 
 from hierfl.algorithms.base import Algorithm, Change, State, Step, WeightedReport
-from hierfl.algorithms.opening import get_round_opening
+from hierfl.algorithms.opening import RoundOpening, get_round_opening
 from hierfl.algorithms.weight_decay import compute_weight_decay
 from hierfl.checkpoint.store import RunCheckpoints
 from hierfl.codecs import AnyCodec, add_decoded, error_feedback
@@ -57,6 +58,13 @@ from hierfl.telemetry.tier_traffic import TierTraffic
 
 MAX_CHILD_EXAMPLES = 1 << 63
 """The largest sample count that is accepted from a child, the limit of a message's field."""
+
+
+@runtime_checkable
+class GridWithOpeners(Protocol):
+    """A grid of a replay, which has `RoundResult.openers` of the rounds in which it is known."""
+
+    openers: Mapping[int, Sequence[str]]
 
 
 @dataclass(frozen=True)
@@ -176,7 +184,11 @@ class RoundRunner:
             regrouped=state.placement.regrouped,
         )
         combine = partial(get_round_opening(algorithm).combine, at=self.round_start)
-        state.opening = self.coordinator.combine_openings(combine)
+        ignored = set[int]()
+        if isinstance(self.grid, GridWithOpeners) and state.round in self.grid.openers:
+            openers = self.grid.openers[state.round]
+            ignored = {node for node, name in self.grid.names.items() if name not in openers}
+        state.opening = self.coordinator.combine_openings(combine, ignored)
         return self.coordinator.make_round_requests(Round(state.opening), state.buffers)
 
     def request_reports(self, requests: Sequence[Message], timeout: float) -> None:
@@ -254,6 +266,7 @@ class RoundRunner:
         state.last_result = RoundResult(
             absent=absent,
             away=away,
+            openers=self._list_openers(),
             quantities=self._collect_quantities(reports, update.change),
             strategy_metrics=update.metrics,
             round=at.round,
@@ -291,6 +304,16 @@ class RoundRunner:
         algorithm = self.plan.algorithm
         measured = algorithm.measure_cloud(self.state.algorithm, change, self.round_start)
         return means | convert_quantities(measured, "measure_cloud")
+
+    def _list_openers(self) -> list[str] | None:
+        """Return `RoundResult.openers` of the round that is being closed."""
+        children = self.coordinator
+        names = self.grid.names
+        edges = names.keys() - self._get_region_uplinks().keys()
+        has_opening = isinstance(self.plan.algorithm, RoundOpening)
+        if not has_opening or edges <= children.reports.keys() & children.openers:
+            return None
+        return [names[node] for node in children.openers]
 
     def _list_absent_nodes(self) -> list[str]:
         """Return the nodes below this parent that have not taken part in the round."""

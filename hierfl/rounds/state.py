@@ -44,6 +44,8 @@ class RoundResult:
         absent: the nodes below that have not taken part; see `hierfl.runs.participation`.
         quantities: the numbers that the algorithm logs; see `Algorithm.measure_device`.
         strategy_metrics: the metrics that `cloud.strategy` has returned.
+        openers: the edges whose gradients have opened the round; None if the algorithm has no
+            opening, or if all edges have opened the round and reported.
     """
 
     round: int
@@ -58,6 +60,7 @@ class RoundResult:
     absent: list[str] = field(default_factory=list)
     quantities: dict[str, float | None] = field(default_factory=dict)
     strategy_metrics: StrategyMetrics = field(default_factory=dict)
+    openers: list[str] | None = None
 
     @property
     def mean_steps(self) -> int:

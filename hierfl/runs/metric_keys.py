@@ -30,7 +30,7 @@ SUMMARY_KEYS = frozenset(
 
 SHARED_LINE_KEYS = frozenset(
     {"float32", "node_costs", "edge_steps", "away", "evaluated_on", "absent", "quantities"}
-    | {"split", "network_bytes", "strategy_metrics", "optimizer_votes", "plain_bytes"}
+    | {"split", "network_bytes", "strategy_metrics", "optimizer_votes", "plain_bytes", "openers"}
 )
 """The keys of a line that hierfl uses, but that may also be the name of a user's metric.
 

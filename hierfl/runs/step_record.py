@@ -65,6 +65,8 @@ class RoundRecord:
         sampled: the devices that were drawn, if that depended on who was connected; else empty.
         late_ballots: the late ballots that have left a trace in their devices' state; None if late
             ballots do not count. A device takes back a ballot that is lost with its connection.
+        resets: the `BaseAck.reset_round` of the devices that have one.
+        openers: in a region's record, see `RoundResult`.
     """
 
     round: int
@@ -74,6 +76,8 @@ class RoundRecord:
     has_other_attempt: bool = field(default=False, compare=False)
     sampled: tuple[str, ...] = ()
     late_ballots: Sequence[LateBallot] | None = None
+    resets: Mapping[str, int] = field(default_factory=dict)
+    openers: Sequence[str] | None = None
 
     @property
     def initial_voters(self) -> StepVoters:
@@ -137,6 +141,8 @@ class StepRecordWriter:
             **({} if changes == {1: {}} else {"from": changes}),
             **({"sampled": record.sampled} if record.sampled else {}),
             **({} if record.late_ballots is None else {"late_ballots": record.late_ballots}),
+            **({"resets": record.resets} if record.resets else {}),
+            **({} if record.openers is None else {"openers": record.openers}),
             "decisions": "".join(f"{checksum:08x}" for checksum in record.decisions),
         }
 
@@ -180,7 +186,11 @@ def _parse_rounds(lines: Iterable[bytes]) -> Iterator[RoundRecord]:
             decisions = [int(digits[i : i + 8], 16) for i in range(0, len(digits), 8)]
             record = RoundRecord(int(line["round"]), str(line["base"]), voters_by_step, decisions)
             sampled = tuple(map(str, line.get("sampled", ())))
-            yield replace(record, sampled=sampled, late_ballots=_parse_late_ballots(line))
+            resets = {str(name): int(number) for name, number in line.get("resets", {}).items()}
+            if "openers" in line:
+                record = replace(record, openers=[*map(str, line["openers"])])
+            late_ballots = _parse_late_ballots(line)
+            yield replace(record, sampled=sampled, late_ballots=late_ballots, resets=resets)
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
             log.warning("a damaged line in a record of steps is left out: %.80r", text)
 

@@ -235,7 +235,7 @@ def _draw_kill_schedule(seed: int) -> Schedule:
     algorithm = {"name": name, "lr": 0.3, "batch_size": 1, "edge_steps": draw.choice([3, 6])}
     region = {"name": "region", "edges": edges, "rounds": draw.choice([1, 2])}
     timed = {**algorithm, "round_time": "3s"}
-    recorded_features = [
+    features = [
         {"quorum": _LATE_BALLOTS},
         {"quorum": _LATE_BALLOTS, "edges": [region, make_edge("south", 1)]},
         {"quorum": _LATE_BALLOTS, "algorithm": {**algorithm, "participation": 0.75}},
@@ -248,10 +248,6 @@ def _draw_kill_schedule(seed: int) -> Schedule:
         },
         {"algorithm": timed},
         {"algorithm": timed, "edges": [region, make_edge("south", 1)]},
-    ]
-    # Here a node can do work that leaves no record, so `replay` may differ after its warning.
-    features = [
-        *recorded_features,
         {"quorum": {"devices": 0.6}},
         {"quorum": {"devices": 0.6}, "algorithm": {**algorithm, "participation": 0.75}},
         {"edges": [make_edge("east", 3, min_devices=2), edges[1]]},
@@ -272,7 +268,13 @@ def _draw_kill_schedule(seed: int) -> Schedule:
         faults.append(Fault("kill", node, draw.choice([0.1, 3, 15]), draw.randint(1, 3), delay_s))
     delay_s = draw.choice([0.002, 0.1])
     schedule = Schedule(topology, faults, seed, delay_s, is_deployed=True, rounds=5, slow_s=slow_s)
-    return replace(schedule, must_replay=seed % len(features) < len(recorded_features))
+    # In these two cases, work leaves no record, so `replay` may differ after its warning.
+    killed = {fault.node for fault in faults}
+    can_lack_edges = "edges" in topology.get("quorum", ())
+    may_open_twice = topology["algorithm"]["name"] == "dc-hier-signsgd" and killed & {*parents}
+    return replace(
+        schedule, must_replay=not (can_lack_edges and (may_open_twice or "region" in killed))
+    )
 
 
 def _draw_project_keys(draw: random.Random, topology: dict[str, Any]) -> dict[str, Any]:

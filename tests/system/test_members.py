@@ -34,8 +34,7 @@ from tests.support.waiting.events import LIMIT_S, line_with, wait_until
 pytestmark = pytest.mark.system
 
 
-# A device is stopped while a newcomer starts. It must keep its connection for that long: a run in
-# which a device was away and voted again cannot be replayed with certainty.
+# A device is stopped while a newcomer starts. It must keep its connection for that long.
 LONG_HEARTBEAT = ["--set", f"quorum.heartbeat={2 * LIMIT_S}"]
 
 

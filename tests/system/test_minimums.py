@@ -107,4 +107,4 @@ def test_devices_are_sampled_among_those_that_are_left(tmp_path):
     lines = metrics(tmp_path)
     assert (lines[0]["quorum"], lines[-1]["quorum"]) == ({"east": 2}, {"east": 1})
     replayed = hierfl("replay", str(tmp_path))
-    assert replayed.returncode == 0 or "with certainty" in replayed.stdout, replayed.stderr
+    assert replayed.returncode == 0, replayed.stderr

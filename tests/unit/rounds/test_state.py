@@ -49,6 +49,7 @@ def test_a_state_comes_back_from_its_checkpoint(tmp_path: Path) -> None:
         absent=["west"],
         quantities={"norm": 0.25},
         strategy_metrics={"scores": [0.5, None]},
+        openers=["east"],
     )
     state = ParentState.from_initial_model(algorithm, vector(), vector(3))
     for array in (state.residual, *state.algorithm.values()):
