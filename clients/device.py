@@ -18,7 +18,7 @@ other bytes in their ballots and decisions.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -31,6 +31,7 @@ from hierfl.algorithms.base import Step
 from hierfl.checkpoint.state import Checkpoint
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.checkpoint.sync_rule import are_steps_named
+from hierfl.clients.hidden_samples import HiddenSamples
 from hierfl.clients.location import DeviceLocation
 from hierfl.clients.masked_sums import MaskedSumResponder
 from hierfl.clients.recovery import DeviceRecovery
@@ -150,6 +151,7 @@ class TrainingDevice(RoundFollower):
         store: CheckpointStore | None = None,
         ledger: PrivacyLedger | None = None,
         shared_model: SharedModel | None = None,
+        even_examples: Mapping[str, int] | None = None,
     ) -> None:
         """Make a device that waits for its first base.
 
@@ -161,6 +163,7 @@ class TrainingDevice(RoundFollower):
             store: stores a checkpoint at the start of each round; None: no checkpoints.
             ledger: counts the privacy budget across runs; None: only the cloud counts it.
             shared_model: the model that the devices of this process share; None: the trainer's.
+            even_examples: see `Facts.even_examples`.
 
         Attributes:
             config: the federation's resolved configuration.
@@ -174,6 +177,7 @@ class TrainingDevice(RoundFollower):
             adaptation_sums: with `secure-sum`, the device's comparison of models, once the device
                 has adapted the model.
             masked_sums: answers the requests for secure sums of metrics.
+            hidden_samples: weights the device's ballots; None if its edge may know its samples.
         """
         settings = plan.algorithm.settings
         start = Step(settings.seed, name, 0, 0, np.float32(0))
@@ -206,8 +210,12 @@ class TrainingDevice(RoundFollower):
         self._recovery = DeviceRecovery(
             self.replica, self.location, self._max_steps, self._has_named_steps
         )
-        hides_sample_count = config.is_masked and config.data.is_own
-        self._examples = 1 if hides_sample_count else self._trainer.examples
+        self._examples = self._trainer.examples
+        self.hidden_samples = None
+        # A replay has no masks, but needs the weights of its run.
+        if even_examples or (config.is_masked and config.data.is_own):
+            self.hidden_samples = HiddenSamples(config, name, self._examples, even_examples or {})
+            self._examples = self.hidden_samples.compute_reported_examples()
 
     @property
     def edge(self) -> str:
@@ -246,13 +254,17 @@ class TrainingDevice(RoundFollower):
             return self._make_out_of_sync_reply()
         if request.examples:  # the round's first request; a plain majority needs none of this
             self.replica.accept_opening_answer(request.opening, self.start)
-            examples = min(self._examples, request.most_examples or self._examples)
-            weight = request.devices * examples / request.examples
-            self.start = replace(self.start, weight=weight)
+            self.start = replace(self.start, weight=self._compute_weight(request))
             round_state.weighted = True
             if self._has_named_steps:
                 self._recovery.note_answered_steps()
         return None
+
+    def _compute_weight(self, request: pb.StepRequest) -> float:
+        if self.hidden_samples is not None:
+            return self.hidden_samples.compute_ballot_weight(request)
+        examples = min(self._examples, request.most_examples or self._examples)
+        return request.devices * examples / request.examples
 
     def _has_uncounted_ballot(self, request: pb.StepRequest) -> bool:
         """Return whether a request names other steps than those of the device's ballots.

@@ -117,7 +117,9 @@ class DeviceProcess:
             shared_config_values(config),
             can_sync_in_background(config, name),
         )
-        device = TrainingDevice(name, config, plan, trainer, store, self._loader.ledgers.get(name))
+        ledger = self._loader.ledgers.get(name)
+        even_examples = trainer.task.facts.even_examples
+        device = TrainingDevice(name, config, plan, trainer, store, ledger, None, even_examples)
         device.on_new_run = partial(self._set_threads, name, trainer, trainer.model.threads)
         self._saver.add_device(name, device, trainer)
         return device

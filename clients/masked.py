@@ -185,8 +185,7 @@ class MaskingVoter:
     ) -> bytes:
         algorithm = self._algorithm
         count = len(bitmap_to_positions(voters))
-        weight = self._device.start.weight
-        buffers = weight * np.frombuffer(ballot.buffers, FLOAT32_LE)
+        buffers = self._weight_buffers(ballot, voters)
         side_values = np.concatenate([[ballot.loss], algorithm.figures(ballot.ballot), buffers])
         return mask_ballot(
             algorithm.integers(ballot.ballot),
@@ -196,6 +195,17 @@ class MaskingVoter:
             added=added,
             subtracted=subtracted,
         )
+
+    def _weight_buffers(self, ballot: pb.Ballot, voters: bytes) -> np.ndarray:
+        """Return a ballot's buffers times their weight, and then that weight; or else nothing."""
+        if not ballot.buffers:
+            return np.zeros(0)
+        weight = self._device.start.weight
+        if (hidden := self._device.hidden_samples) is not None:
+            assert self._keys is not None
+            names = [self._keys.cluster[position] for position in bitmap_to_positions(voters)]
+            weight = hidden.compute_buffer_weight(self._keys.edge, names)
+        return weight * np.append(np.frombuffer(ballot.buffers, FLOAT32_LE), 1.0)
 
 
 def enrol_masked(

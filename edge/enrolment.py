@@ -24,6 +24,7 @@ from hierfl.datastats.node_comparison import (
     describe_summed_time_steps,
     explain_other_units,
 )
+from hierfl.datastats.summed_facts import add_even_examples
 from hierfl.edge.forwarding import ProgressForwarder
 from hierfl.edge.hosting import release_while_cut_off
 from hierfl.errors import NodeSkipsRun
@@ -190,5 +191,7 @@ def _enrol_at_parent(
     for remark in remarks:
         log.warning("%s", remark)
     is_edge = client.name in config.tree.clusters
+    if is_edge:
+        cluster_facts = add_even_examples(config, cluster_facts, child_facts)
     shares = collect_class_shares(enrolment, child_facts, cluster_facts, are_devices=is_edge)
     return enrol_with_facts(client, cluster_facts, remarks, marks, shares.to_bytes())

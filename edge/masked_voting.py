@@ -137,10 +137,14 @@ class MaskedVotingRound(VotingRound):
         return has_next_step
 
     def _set_buffers(self, total: np.ndarray) -> None:
-        """Store the mean of the buffers, given their sum weighted by `Step.weight`, float64[b]."""
-        examples = sum(self._examples[node_id - 1] for node_id in self._summed_voters)
-        mean = total / (examples * len(self._counted) / sum(self._examples))
-        mean = np.where(np.isfinite(self._buffers), mean, self._buffers)
+        """Store the mean of the buffers, given their weighted sum and then the weights' sum.
+
+        Raises:
+            PayloadError: if the weights are not positive.
+        """
+        if total[-1] <= 0:
+            raise PayloadError("buffers without a weight")
+        mean = np.where(np.isfinite(self._buffers), total[:-1] / total[-1], self._buffers)
         self._roster.of(min(self._summed_voters)).voter.buffers = mean  # on behalf of all voters
 
     def _ask_again(self, voters: bytes, keys: Sequence[pb.SignedKey]) -> None:
@@ -197,8 +201,9 @@ class MaskedVotingRound(VotingRound):
         algorithm = self._algorithm
         step = self.journal.step
         self._side_value_count = algorithm.sizes().scales // 8 if step == 1 else 0
-        # The loss, the algorithm's side values, and in the last step the model's buffers.
-        words = 1 + self._side_value_count + (self._buffers.size if step == self._max_steps else 0)
+        words = 1 + self._side_value_count  # the loss comes first
+        if step == self._max_steps and self._buffers.size:
+            words += self._buffers.size + 1  # with their weight
         self._sum = MaskedSum(
             algorithm.layout.d, algorithm.sum_bits(len(self._summed_voters)), words
         )

@@ -395,7 +395,10 @@ class _InProcessNodes:
         plan = self.plan
         if self._has_own_algorithm_or_codec:  # their objects may keep a device's state
             plan = make_plan(self.config, trainer.model.layout, trainer.model.buffer_layout.d)
-        device = TrainingDevice(name, self.config, plan, trainer, store, None, self._shared_model)
+        even_examples = trainer.task.facts.even_examples
+        device = TrainingDevice(
+            name, self.config, plan, trainer, store, None, self._shared_model, even_examples
+        )
         self._nodes[name] = device
         device.join_run("memory")
         self.adaptation.add_device(device, trainer, NodeFiles(self.models_folder, name).model)

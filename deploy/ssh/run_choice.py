@@ -13,8 +13,9 @@ from contextlib import suppress
 from posixpath import dirname
 
 from hierfl.config import Config
-from hierfl.config.digest import hash_run_values
+from hierfl.config.digest import has_same_run_values
 from hierfl.config.read import read_config
+from hierfl.config.stored_config import parse_release
 from hierfl.deploy.ssh.desired_state import INITIAL_MODEL_FILE, DesiredHostState
 from hierfl.deploy.ssh.host_facts import HostFacts
 from hierfl.deploy.ssh.machine_contents import MachineContents
@@ -47,17 +48,19 @@ def find_same_run(
     ]
     if not folders:
         return None
-    wanted_values = hash_run_values(read_config(desired.topology))
+    wanted = read_config(desired.topology)
     configs = _read_run_files(remote, folders, RunFiles.CONFIG)
     codes = _read_run_files(remote, folders, RunFiles.CODE)
     for folder in folders:
         is_in_use = folder == current.runs_folder
-        config = _parse_config(configs[folder])
+        text = configs[folder]
+        config = _parse_config(text)
         if config is None and is_in_use:  # the cloud has not begun the run yet
-            config = _parse_config(current.owner.topology)
+            text = current.owner.topology
+            config = _parse_config(text)
         if config is None or config.repeat is not None:
             continue
-        if hash_run_values(config) != wanted_values:
+        if not has_same_run_values(wanted, config, parse_release(text)):
             continue
         if folder in digests:
             return folder

@@ -14,6 +14,7 @@ from hierfl.config.nodes import STRATEGY_KEY
 from hierfl.config.schema import Config
 from hierfl.config.tree import CLOUD
 from hierfl.config.types import ConfigSection
+from hierfl.migrate.run_config import migrate_run_values
 
 SHARED_SECTIONS = {
     "seed",
@@ -154,6 +155,13 @@ def collect_run_values(config: Config) -> dict[str, Any]:
     if config.cloud.strategy is not None:
         values[STRATEGY_KEY] = config.cloud.model_dump(mode="json")["strategy"]
     return values
+
+
+def has_same_run_values(config: Config, stored: Config, release: str) -> bool:
+    """Return whether `config` can continue a run that a release has begun with `stored`."""
+    values = collect_run_values(config)
+    stored_values = migrate_run_values(collect_run_values(stored), release, values)
+    return _hash_values(stored_values) == _hash_values(values)
 
 
 def hash_run_values(config: Config) -> str:

@@ -34,6 +34,11 @@ def read_run_release(folder: Path) -> str:
     return str(read_stored_config(folder).get("release", __version__))
 
 
+def parse_release(text: str) -> str:
+    """Return the release that has written the text of a valid stored configuration."""
+    return str(migrate_config(yaml.safe_load(text) or {}).get("release", __version__))
+
+
 def locate_last_description(folder: Path) -> Path:
     """Return the path of the description of a folder's last model, such as `model.json`."""
     return resolve_model_file(folder).with_suffix(".json")

@@ -222,6 +222,8 @@ class Facts:
         local_counts: by `str(label)`, the samples of a node's own data set, if each has one class.
             These counts are never serialized, and a merged summary has the counts of its first
             part.
+        even_examples: by device, an even part of the samples that a secure sum has found at its
+            edge; None if there is no such sum, or if devices have equal weights.
     """
 
     examples: JsonCount
@@ -240,6 +242,9 @@ class Facts:
     profile: DataProfile | None = field(default=None, compare=False)
     numbering: ClassNumbering | None = field(default=None, compare=False)
     local_counts: Mapping[str, int] | None = field(default=None, compare=False, repr=False)
+    even_examples: Mapping[BoundedName, Annotated[JsonCount, Field(gt=0)]] | None = field(
+        default=None, compare=False, repr=False
+    )
 
     def __post_init__(self) -> None:
         """Infer `input_kind` if it is not given."""
@@ -515,7 +520,10 @@ def merge_facts(facts: Mapping[str, Facts]) -> Facts:
         if len(merged.labels) > MAX_LABELS:
             raise FactsConflict(name, first, f"there are more than {MAX_LABELS} classes in all")
     profiles = [facts[name].profile for name in sorted(facts) if facts[name].examples]
-    return replace(merged, profile=merge_profiles(profiles))
+    even_examples: dict[str, int] = {}
+    for name in sorted(facts):
+        even_examples |= facts[name].even_examples or {}
+    return replace(merged, profile=merge_profiles(profiles), even_examples=even_examples or None)
 
 
 def name_classes(facts: Facts, numbering: ClassNumbering | None = None) -> Facts:

@@ -8,12 +8,13 @@ that occur. Time steps are a histogram that has the count and the sum of the ste
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 
 import numpy as np
 
+from hierfl.config import Config
 from hierfl.datastats.facts import Facts, FeatureMoments, align_classes, merge_facts
 from hierfl.datastats.name_matching import normalize_class_name
 from hierfl.datastats.profile import (
@@ -115,6 +116,15 @@ def merge_as_secure_sum(facts: Mapping[str, Facts]) -> Facts:
     for device_facts in facts.values():
         total = total + encode_statistics(device_facts, common)
     return decode_statistics(common, total, len(facts))
+
+
+def add_even_examples(config: Config, cluster_facts: Facts, devices: Collection[str]) -> Facts:
+    """Return the merged summary of an edge's devices with its `Facts.even_examples`."""
+    if not config.is_masked or config.weights == "equal" or not cluster_facts.examples:
+        return replace(cluster_facts, even_examples=None)  # whatever a device has sent
+    part, rest = divmod(max(cluster_facts.examples, len(devices)), len(devices))
+    parts = {name: part + (index < rest) for index, name in enumerate(sorted(devices))}
+    return replace(cluster_facts, even_examples=parts)
 
 
 def _make_zero_moments(moments: FeatureMoments | None) -> FeatureMoments | None:

@@ -121,6 +121,25 @@ def check_format_number(stored_format: object, release: object, source: str) -> 
         )
 
 
+def migrate_run_values(
+    stored: Mapping[str, Any], release: str, current: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return a stored run's `collect_run_values`, with the current ones where it had no choice.
+
+    Up to 0.12.0, secure sums of devices with their own data always had `weights: equal`. Such a run
+    goes on with the `weights` of its topology.
+
+    Args:
+        stored: the values of the run.
+        release: the release that has begun the run.
+        current: the values with which it is to go on.
+    """
+    kinds = stored.get("privacy.kind"), stored.get("data.partition.kind")
+    if kinds == ("secure-sum", "own") and re.match(r"0\.(\d|1[0-2])\.", release):
+        return {**stored, "weights": current.get("weights")}
+    return dict(stored)
+
+
 def describe_reader_changes(tree: Mapping[str, Any]) -> str:
     """Return what today's readers do otherwise than for a configuration as stored; "": nothing."""
     stored_format = tree.get("format", 1)

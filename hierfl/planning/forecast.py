@@ -198,8 +198,8 @@ class _PayloadForecaster:
         voter_rounds = sum(cluster.voters * cluster.rounds for cluster in self._clusters)
         rounded = sum(len({*node.devices} - self._late_joiners) for node in self._rounded)
         sent_buffers = sizes.buffers
-        if config.is_masked:
-            sent_buffers *= 2  # a masked value has 64 bits instead of 32
+        if config.is_masked and sent_buffers:
+            sent_buffers = 2 * sent_buffers + 8  # 64 bits for each value, and for their weight
         first_base = sizes.buffers if config.start_from is None else sizes.whole_model
         votes, decisions = self._count_step_payloads()
         return [

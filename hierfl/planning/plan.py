@@ -309,7 +309,7 @@ def resolve_config(config: Config) -> Config:
         "downlink.codec": config.downlink.codec or algorithm_type.downlink,
         "uplink.codec": config.uplink.codec or algorithm_type.uplink,
     }
-    if config.is_masked and config.data.is_own:  # devices do not reveal their number of samples
+    if _needs_equal_weights(config):
         defaults["weights"] = "equal"
     resolved = replace_config_values(config, defaults)
     if find_conflicts(setup := find_run_setup(config)):
@@ -326,6 +326,11 @@ def resolve_config(config: Config) -> Config:
     if config.runtime == "process":
         refuse_plain_text_exposure(config)
     return resolved
+
+
+def _needs_equal_weights(config: Config) -> bool:
+    """Return whether devices hide their numbers of samples, and add noise for equal weights."""
+    return config.is_masked and config.data.is_own and config.is_noisy
 
 
 def find_run_setup(config: Config) -> RunSetup:
@@ -371,8 +376,8 @@ def collect_config_notes(config: Config, steepness: float) -> list[str]:
                 f"{key}: no device matches {join_names(unmatched)}; a device that joins takes a "
                 "free name of the topology, and the number for that name"
             )
-    if config.is_masked and config.data.is_own:
-        lines.append("weights: equal, as devices do not reveal their number of samples")
+    if _needs_equal_weights(config):
+        lines.append("weights: equal, as devices with noise do not reveal their number of samples")
     try:
         check_options(config)
     except ConfigError as error:  # options without an effect do no harm to a run

@@ -46,7 +46,8 @@ def encode_guest_summaries(config: Config, enrolment: EnrolmentServer) -> bytes:
         merged = merge_facts(group)
         if config.is_masked:  # a device masks its statistics only for its own edge
             merged = merged.without_samples()
-        groups[edge] = ([*group], replace(merged, profile=None).to_bytes().decode())
+        merged = replace(merged, profile=None, even_examples=None)
+        groups[edge] = ([*group], merged.to_bytes().decode())
     return _PREFIX + json.dumps(groups).encode()
 
 

@@ -23,6 +23,7 @@ from hierfl.config.stored_config import read_run_release
 from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.file_names import NodeFiles, RunFiles
+from hierfl.migrate.run_config import migrate_run_values
 from hierfl.process.replace_file import replace_file
 from hierfl.process.service_advice import choose_advice
 from hierfl.quoting import format_shell_command, quote_shell_path
@@ -447,7 +448,10 @@ def is_run_finished(config: Config, folder: Path) -> bool:
 
 def describe_config_changes(config: Config, file: Path) -> list[str]:
     """Return the differences from the configuration in `file`, in keys that a run must keep."""
-    return describe_differences(collect_run_values(load_config(file)), collect_run_values(config))
+    stored = collect_run_values(load_config(file))
+    values = collect_run_values(config)
+    stored = migrate_run_values(stored, read_run_release(file.parent), values)
+    return describe_differences(stored, values)
 
 
 STATE_LOCK_TIMEOUT_S = 10.0

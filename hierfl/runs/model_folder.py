@@ -99,6 +99,7 @@ def build_model_json(config: Config, facts: Facts, run_info: Mapping[str, Any]) 
     if config.include_files:  # for an export of this folder
         settings["include_files"] = config.include_files
     stored_facts.pop("input_kind", None)  # it stands beside the facts
+    stored_facts.pop("even_examples", None)  # a model does not tell how large each cluster is
     tree = {
         **make_format_header(),
         **hide_value_secrets("", settings, for_model=True),

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.config import Config, load_config
-from hierfl.config.digest import collect_run_values
+from hierfl.config.digest import has_same_run_values
 from hierfl.config.kept_settings import inherit_reader_settings, restore_kept_settings
 from hierfl.config.paths import resolve_model_file
 from hierfl.config.run_folders import find_last_model as find_last_model  # noqa: PLC0414
@@ -19,6 +19,7 @@ from hierfl.config.run_folders import find_run_model as find_run_model  # noqa: 
 from hierfl.config.run_folders import list_runs as list_runs  # noqa: PLC0414
 from hierfl.config.run_times import compute_next_start, get_period_s
 from hierfl.config.sections import Repeat
+from hierfl.config.stored_config import read_run_release
 from hierfl.datastats.facts import Facts
 from hierfl.errors import HierflError, PayloadError
 from hierfl.file_names import RunFiles
@@ -251,7 +252,8 @@ def format_run_history(folder: Path) -> list[str]:
 def _has_same_config(config: Config, run: Path) -> bool:
     """Return whether a stored run matches `config` in all keys that a run must keep."""
     try:
-        return collect_run_values(load_config(run / RunFiles.CONFIG)) == collect_run_values(config)
+        stored = load_config(run / RunFiles.CONFIG)
+        return has_same_run_values(config, stored, read_run_release(run))
     except HierflError:  # config.yaml is incomplete
         return False
 

@@ -11,8 +11,10 @@ from typing import Any
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.config import CLOUD, Config
 from hierfl.config.digest import collect_run_values
+from hierfl.config.stored_config import read_run_release
 from hierfl.errors import ConfigError, HierflError
 from hierfl.file_names import RunFiles
+from hierfl.migrate.run_config import migrate_run_values
 from hierfl.process.service_advice import NEW_RUN_ADVICE, choose_advice
 from hierfl.redaction import hide_value_secrets
 from hierfl.runs.earlier_results import has_results, move_results_aside
@@ -61,8 +63,8 @@ def check_resumable(
     files = store.open_run(run)
     checkpoint = files.read(max(files.list_valid_rounds()))
     assert checkpoint is not None
-    stored_values = dict(checkpoint.config)
     current_values = collect_run_values(config)
+    stored_values = migrate_run_values(checkpoint.config, read_run_release(folder), current_values)
     # More rounds are no conflict: `change_run_config` may have extended the run.
     if stored_values.get(ROUNDS_KEY, 0) < current_values.get(ROUNDS_KEY, 0):
         stored_values[ROUNDS_KEY] = current_values[ROUNDS_KEY]

@@ -110,8 +110,13 @@ def test_a_column_that_is_missing_on_one_device_is_named(data: Path, tmp_path: P
     assert not nodes(out)
 
 
+MASKED_MOMENTS = {
+    "a sum is open": ("east", "hierfl.edge.voting:VotingRound._add_sum@7:after", "east"),
+}
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("moment", ["", "a device waits", "an edge has merged"])
+@pytest.mark.parametrize("moment", ["", "a device waits", "an edge has merged", "a sum is open"])
 def test_statistics_that_are_only_sums_lead_to_the_same_bits(moment: str, tmp_path: Path) -> None:
     names = {
         f"{edge}-{i}": f"{edge}-{i % 2 if edge == 'east' else 0}"
@@ -127,14 +132,15 @@ def test_statistics_that_are_only_sums_lead_to_the_same_bits(moment: str, tmp_pa
         "edges.0.devices=3",
         "edges.1.devices=3",
         "privacy.kind=secure-sum",
-        "weights=equal",
+        "algorithm.name=ef-lion",
         "data.standardize=federation",
     ]
     hashes = set()
     for runtime in ("memory", "process"):
         out = tmp_path / runtime
         if moment and runtime == "process":
-            run_sabotaged(out, MOMENTS[moment], chosen)
+            run_sabotaged(out, (MOMENTS | MASKED_MOMENTS)[moment], chosen)
+            assert (out / "sabotaged").exists(), "the moment never came"
         else:
             done = hierfl(
                 "run", *arguments(chosen), "--set", f"runtime={runtime}", "--out", str(out)

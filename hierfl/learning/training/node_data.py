@@ -28,7 +28,7 @@ from hierfl.datastats.facts import (
 )
 from hierfl.datastats.name_matching import match_column_names
 from hierfl.datastats.node_comparison import describe_mismatched_nodes
-from hierfl.datastats.summed_facts import merge_as_secure_sum
+from hierfl.datastats.summed_facts import add_even_examples, merge_as_secure_sum
 from hierfl.errors import ConfigError, DataError, HierflError, RefusedDataError
 from hierfl.learning.data.constant_features import (
     remove_merged_rounding_variance,
@@ -519,10 +519,10 @@ def _merge_node_facts(config: Config, node_data: Mapping[str, NodeData]) -> Fact
         return require_facts(node_data[CLOUD])
     # Merge edge by edge, as a real run does, so that both give the same facts.
     merge_cluster = merge_as_secure_sum if config.is_masked else merge_facts
-    by_edge = {
-        edge: merge_cluster({name: require_facts(node_data[name]) for name in devices})
-        for edge, devices in config.tree.clusters.items()
-    }
+    by_edge = {}
+    for edge, devices in config.tree.clusters.items():
+        cluster_facts = merge_cluster({name: require_facts(node_data[name]) for name in devices})
+        by_edge[edge] = add_even_examples(config, cluster_facts, devices)
     cloud = node_data[CLOUD].facts
     merged = merge_facts(by_edge | ({CLOUD: cloud} if cloud else {}))
     return remove_merged_rounding_variance(

@@ -221,8 +221,9 @@ def compute_model_fingerprint(config: Config, model: FlatModel, facts: Facts) ->
     standardized with them.
     """
     if config.data.is_own:
-        # Neither part changes the inputs, and a node can lack a long profile.
-        return model.fingerprint(replace(facts, profile=None, numbering=None).to_bytes())
+        # These parts do not change the inputs, and a node can lack a long profile.
+        scaling = replace(facts, profile=None, numbering=None, even_examples=None)
+        return model.fingerprint(scaling.to_bytes())
     names = facts.class_names
     if facts.numbering is None or facts.numbering.is_inferred or list(names) == sorted(names):
         return model.fingerprint()
