@@ -3,11 +3,13 @@
 All nodes start round t from the same model, the base b. The cloud also keeps the residual e that
 the downlink's quantizer Q has not yet carried, so its unquantized model is b + e:
 
-    e <- e + aggregate(the edges' changes)      their weighted mean, or `cloud.strategy`
+    e <- c e + aggregate(the edges' changes)    their weighted mean, or `cloud.strategy`
     b <- b + Q(e),   e <- e - Q(e)              only Q(e) is sent, by default one bit per weight
 
 With majority votes, an edge's change is -lr times its tally, the sum of its decisions, and its
 weight is its share of the samples. Q(e) reaches the edges and devices when the next round begins.
+The factor c is 1, except after a long round, whose changes undo a part of the error that e stands
+for; see `hierfl.codecs.error_feedback`.
 """
 
 from __future__ import annotations

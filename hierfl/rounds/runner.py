@@ -23,7 +23,14 @@ from typing import Protocol, runtime_checkable
 import numpy as np
 from flwr.app import Message
 
-from hierfl.algorithms.base import Algorithm, Change, State, Step, WeightedReport
+from hierfl.algorithms.base import (
+    Algorithm,
+    Change,
+    State,
+    Step,
+    WeightedReport,
+    count_local_steps,
+)
 from hierfl.algorithms.opening import RoundOpening, get_round_opening
 from hierfl.algorithms.weight_decay import compute_weight_decay
 from hierfl.checkpoint.store import RunCheckpoints
@@ -35,7 +42,7 @@ from hierfl.link.base_grid import BaseGrid
 from hierfl.link.traffic import FaultCounts
 from hierfl.membership import events
 from hierfl.membership.pacing import RoundPaces
-from hierfl.planning.plan import RunPlan
+from hierfl.planning.plan import MAX_LR_FACTOR_WITHOUT_WARNING, RunPlan
 from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.protocol.messages import Base, Report, RequestContent, Round
 from hierfl.protocol.quantities import (
@@ -225,6 +232,7 @@ class RoundRunner:
         self.state.edges = mean.edges
         changes = self._compute_each_change(earlier_state) if with_each_change else {}
         shares = self._compute_shares()
+        mean_change = self._remove_undone_error(mean.model, changes, shares)
         examples = self._count_examples()
         # A report counts each sample once in each step.
         steps = 1 if self.sample_weights.equal else self.plan.algorithm.settings.steps
@@ -234,7 +242,7 @@ class RoundRunner:
             )
             for node, report in self.coordinator.reports.items()
         }
-        return RoundReports(results, mean.model)
+        return RoundReports(results, mean_change)
 
     def close_round(self, update: ModelUpdate) -> RoundResult:
         """Update the unquantized model; return the round's loss, participation and traffic."""
@@ -283,6 +291,48 @@ class RoundRunner:
             },
         )
         return state.last_result
+
+    def _remove_undone_error(
+        self, mean: np.ndarray, changes: dict[int, np.ndarray], shares: Mapping[int, float]
+    ) -> np.ndarray:
+        """Return the mean change without the part that only undoes the downlink's last error.
+
+        The unquantized model never had that error. The children's `changes` are replaced likewise.
+        """
+        state = self.state
+        steps = self._count_gradients(shares)
+        if steps <= error_feedback.SHORT_ROUND_STEPS or not (state.change and state.residual.any()):
+            return mean
+        sent = self.plan.downlink.decode(state.change)
+        undone_share = error_feedback.estimate_undone_share(sent, steps)
+        del sent  # its memory is needed for the next vector
+        correction = -undone_share * state.residual
+        for node_id, change in changes.items():
+            changes[node_id] = change + correction
+        correction += mean
+        return correction
+
+    def _count_gradients(self, shares: Mapping[int, float]) -> float:
+        """Return how many gradients a device has computed in the round, as a mean by `shares`.
+
+        A step at an unusually high rate counts as several, since it undoes as much as they do.
+        """
+        algorithm = self.plan.algorithm
+        steps = 0.0
+        for node_id, report in self.coordinator.reports.items():
+            # Only with `round_time` does a report say its steps.
+            edge_rounds = self._count_edge_rounds(self.grid.names[node_id])
+            steps += shares[node_id] * (report.steps or edge_rounds * algorithm.settings.steps)
+        usual_rate = MAX_LR_FACTOR_WITHOUT_WARNING * algorithm.lr["default"]
+        rate_factor = max(1, float(self.round_start.lr) / usual_rate)
+        # The shares add up to 1 only approximately.
+        return round(steps) * count_local_steps(algorithm) * rate_factor
+
+    def _count_edge_rounds(self, child: str) -> int:
+        """Return the most rounds that an edge at or below a child runs in a round of this node."""
+        if self.tree is None or child not in self.plan.uplinks:
+            return 1
+        return max(inner.rounds for inner in self.tree.below(child)) // self.tree.find(child).rounds
 
     def collect_turnouts(self) -> list[tuple[str, DeviceTurnout]]:
         """Return the name and the turnout of each device in the reports of the last round."""
