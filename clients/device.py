@@ -110,10 +110,13 @@ class TrainingDevice(RoundFollower):
         progress = self.round_state
         progress.voted = step
         at = self.location.make_step(self.start, step)
+        if self._counts_late_ballots:
+            # After missed steps a ballot has new scales. If only some of a slow device's ballots
+            # had them, its rounding errors would follow the edge's weights, and would not cancel.
+            goes_on = step - 1 in progress.answered_steps[-1:] and progress.first_step
+            at = replace(at, first_step=progress.first_step if goes_on else step)
         if self._has_named_steps:
             progress.answered_steps.append(step)
-        if self._counts_late_ballots:
-            at = replace(at, first_step=progress.first_step or step)
         ballot = self.replica.compute_ballot(at, self._may_be_last_ballot(step))
         if self._counts_late_ballots and not ballot.abstains:
             progress.first_step = at.first_step

@@ -18,7 +18,7 @@ class DeviceRoundState:
         contribution: the device's contribution to the round's opening; None before it is computed.
         evaluated: the device's evaluation of the base; None before it is computed.
         answered_steps: if `are_steps_named`, the steps in which the device has voted or abstained.
-        first_step: if late ballots count, the step of the device's first ballot; 0: there is none.
+        first_step: if late ballots count, the last ballot's `Step.first_step`; 0: there is none.
     """
 
     rests: bool = False

@@ -334,7 +334,9 @@ class EdgeCluster(InnerNodeFollower):
             if child.member.in_round and child.member.is_present
         ]
         steps = len(voting.journal.decisions)
-        return self._shares.encode_turnout(voting.counted_ballots, steps, resting)
+        return self._shares.encode_turnout(
+            voting.counted_ballots, voting.made_up_steps, steps, resting
+        )
 
     # -- the parent's model, see `RoundFollower` -------------------------------------------------
 

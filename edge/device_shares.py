@@ -46,11 +46,18 @@ class DeviceShares:
             return ""
         return encode_samples(dict.fromkeys(samples, sum(samples.values()) // len(samples)))
 
-    def encode_turnout(self, ballots: Mapping[str, int], steps: int, resting: Iterable[str]) -> str:
+    def encode_turnout(
+        self,
+        ballots: Mapping[str, int],
+        made_up_steps: Mapping[str, float],
+        steps: int,
+        resting: Iterable[str],
+    ) -> str:
         """Return `Report.turnout` of a round.
 
         Args:
             ballots: the number of ballots that have counted, by name of the device.
+            made_up_steps: the further steps for which these ballots have stood, by name.
             steps: the number of the round's steps.
             resting: the devices at this edge that were not sampled for the round.
         """
@@ -58,5 +65,6 @@ class DeviceShares:
             return ""
         turnouts = dict.fromkeys(resting, DeviceTurnout(0, 0, 1))
         for name, count in ballots.items():
-            turnouts[name] = DeviceTurnout(count, min(1, count / steps), 0)
+            made_up = made_up_steps.get(name, 0) / steps
+            turnouts[name] = DeviceTurnout(count, min(1, count / steps), 0, made_up)
         return encode_turnouts(turnouts)

@@ -11,7 +11,8 @@ A step closes with the last ballot, or with a quorum after a deadline. After the
 `make_report` returns the tally. The arithmetic is the algorithm's, by default `MajorityVote`.
 
 With `quorum.late: count`, `receive` also gets the ballots of earlier steps, and counts each in the
-open step. Such a device lacks several decisions, which its next request has.
+open step, with the weight of `hierfl.algorithms.late_ballots`. Such a device lacks several
+decisions, which its next request has.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from itertools import chain
 import numpy as np
 
 from hierfl.algorithms.base import Algorithm, State, Step
+from hierfl.algorithms.late_ballots import LateBallotWeights
 from hierfl.checkpoint.sync_rule import are_steps_named
 from hierfl.config import Config
 from hierfl.edge.journal import DecisionJournal
@@ -112,6 +114,7 @@ class VotingRound:
         self._counts_late_ballots = config.quorum.counts_late_ballots
         self.late_ballots: list[LateBallot] | None = [] if self._counts_late_ballots else None
         self._names_asked_steps = are_steps_named(config) and not self._counts_late_ballots
+        self._late_weights = LateBallotWeights(self._edge_round.late_ballot_rule)
         self._is_last_step = self._max_steps == 1
         self.abstained = 0
         self.abstaining: dict[str, str] = {}
@@ -203,7 +206,7 @@ class VotingRound:
             )
         self._record_turnout(step)
         self._record_requests(step)
-        self.journal.close_step(self._edge_round.decide(self._get_open_step()))
+        self.journal.close_step(self._edge_round.decide(self._weight_late_ballots()))
         self._min_step_ballots = min(self._min_step_ballots, ballots)
         self._ballot_count = 0
         now = self._children.grid.now()
@@ -228,6 +231,12 @@ class VotingRound:
         """How many ballots of each device have counted in the round, by name; zeros are omitted."""
         names = self._roster.names
         return {names[node_id]: len(losses) for node_id, losses in self._losses.items()}
+
+    @property
+    def made_up_steps(self) -> dict[str, float]:
+        """For how many further steps each device's late ballots have stood, by name."""
+        made_up_steps = self._late_weights.made_up_steps
+        return {self._roster.names[device + 1]: steps for device, steps in made_up_steps.items()}
 
     def add_voter(self, node_id: int, examples: int) -> None:
         """Let a device vote that got the base model late; `examples` is its sample count."""
@@ -256,6 +265,19 @@ class VotingRound:
         if self._start.step != self.journal.step:
             self._start = replace(self._start, step=self.journal.step)
         return self._start
+
+    def _weight_late_ballots(self) -> Step:
+        """Add the ballots that count again, and return the open step with the ballots' weights."""
+        at = self._get_open_step()
+        if not self._counts_late_ballots:
+            return at
+        voters = [device for device in at.participants if self._examples[device]]
+        # With `round_time`, a round can have far more steps than `edge_steps`.
+        run_steps = (at.round - 1) * max(self._algorithm.settings.steps, at.step) + at.step
+        held, weights = self._late_weights.close_step(voters, run_steps)
+        for device, ballot in held.items():
+            self._edge_round.add(device, ballot)
+        return replace(at, ballot_weights=weights)
 
     def _mark_up_to_date(self, node_id: int) -> None:
         """Note that a device has the decisions of its last request."""
@@ -297,11 +319,14 @@ class VotingRound:
         last_step = replace(self._start, step=steps)
         report = self._edge_round.report(last_step)
         losses = [*chain.from_iterable(self._losses.values())]
+        examples = self._examples_used
+        for device, made_up_steps in self._late_weights.made_up_steps.items():
+            examples += round(made_up_steps * self._examples[device])
         return Report(
             report=report,
             quantities=encode_quantities(self._collect_quantities(last_step)),
             # Scaled to the configured number of steps (see `round_time`), and rounded up.
-            examples=-(-self._examples_used * self._algorithm.settings.steps // steps),
+            examples=-(-examples * self._algorithm.settings.steps // steps),
             steps=steps if self._round_seconds else 0,
             loss=math.fsum(losses) / len(losses),
             voters=self._min_step_ballots,
@@ -453,4 +478,6 @@ class VotingRound:
                 child.voter.buffers = buffers
             elif size:
                 log.warning("%s has buffers that are not finite: they are left out", child.name)
+        if self._counts_late_ballots:
+            self._late_weights.add(node_id - 1, None if abstains else ballot.ballot)
         self._mark_up_to_date(node_id)

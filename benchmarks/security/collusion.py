@@ -21,7 +21,7 @@ EDGES = ("a", "b")
 COLLUDERS = (0, 1, 2)
 ALGORITHMS: dict[str, dict[str, Any]] = {
     "`hier-signsgd`": {"name": "hier-signsgd"},
-    "`ef-lion`, `clip`": {"name": "ef-lion"},
+    "`ef-lion`, `clip`": {"name": "ef-lion", "options": {"aggregation": "clip"}},
     "`ef-lion`, `trust`": {"name": "ef-lion", "options": {"aggregation": "trust"}},
 }
 PARTITIONS = {

@@ -12,7 +12,9 @@ The methods differ in how much a device with wrong or very large vectors can cha
     trust     clip, without the devices that were opposed to most others in the steps so far,
               measured along the changes of the global model (see `numerics.agreement`)
 
-If all devices are honest, `clip` costs accuracy only where their data differ very much: it cuts the
+The default, `auto`, is `clip` where strangers can join, and otherwise `mean`. No limit can spare
+all honest devices: at the optimum, a device whose data differ from the others' sends the negated
+sum of their vectors, just as a device does that wants to stop the training. `clip` also cuts the
 coordinates in which one device alone has large gradients, as for a class that only it has.
 `clip-norm` keeps these, but lets a dishonest device put its whole norm into a few coordinates.
 `trust` uses a device's history and not only its last ballot, so it rarely leaves out an honest one.
@@ -30,7 +32,7 @@ from functools import partial
 import numpy as np
 
 from hierfl.algorithms import options
-from hierfl.algorithms.base import State, Step
+from hierfl.algorithms.base import Settings, State, Step
 from hierfl.algorithms.mean import MAX_BALLOT_MAGNITUDE
 from hierfl.errors import PayloadError
 from hierfl.numerics import agreement, robust, signs
@@ -39,7 +41,9 @@ from hierfl.numerics.buffers import Vector, iter_blocks
 log = logging.getLogger(__name__)
 
 AGGREGATION_METHODS = ("clip", "trust", "median", "nearest", "mean", "clip-norm")
-"""The values of `algorithm.options.aggregation`; the first is the default."""
+"""The methods that `algorithm.options.aggregation` can name."""
+
+DEFAULT_AGGREGATION = "auto"
 
 ROBUST_AGGREGATORS = {
     "median": robust.compute_column_median,
@@ -71,6 +75,24 @@ class BallotAggregator:
 
     def __post_init__(self) -> None:
         options.check_choice("aggregation", self.method, AGGREGATION_METHODS)
+
+    @classmethod
+    def choose(cls, option: str, settings: Settings) -> BallotAggregator:
+        """Return the aggregator for a value of `algorithm.options.aggregation`."""
+        if option != DEFAULT_AGGREGATION:
+            return cls(option)
+        if settings.admits_strangers:
+            return cls("clip")
+        return cls("mean")
+
+    @property
+    def weights_late_ballots(self) -> bool:
+        """Whether one ballot may stand for several steps.
+
+        A median has no weights. `trust` judges a device by many ballots, so a few heavy ones would
+        escape it.
+        """
+        return self.takes_mean and self.method != "trust"
 
     @property
     def takes_mean(self) -> bool:

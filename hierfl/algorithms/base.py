@@ -38,6 +38,7 @@ from hierfl.numerics.wireless import RadioChannel
 from hierfl.numerics.zero_signs import locate_zero_signs, make_cancelling_thresholds
 
 BallotFormat = Literal["signs", "float32"]
+LateBallotRule = Literal["once", "weighted", "held"]
 State = dict[str, np.ndarray]
 UplinkKind = Literal["tally", "contraction", "unbiased"]
 LearningRateFactors = tuple[tuple[slice, np.float32], ...]
@@ -63,7 +64,7 @@ class Settings:
         largest_only: whether sparse algorithms take the largest coordinates of the whole model, so
             that some tensors may have none.
         corrects_regions: whether drift is corrected between regions; see `region_drift`.
-        counts_late_ballots: whether `quorum.late` is `count`; see `EdgeRound.add`.
+        admits_strangers: see `Config.admits_strangers`; only edges may depend on it.
         device_steps: each device's number of local steps by name, if they are set by device. The
             option `local_steps` is then their mean.
     """
@@ -81,7 +82,7 @@ class Settings:
     summed: int = 0
     largest_only: bool = False
     corrects_regions: bool = False
-    counts_late_ballots: bool = False
+    admits_strangers: bool = False
     device_steps: Mapping[str, int] = field(default_factory=dict)
 
 
@@ -105,8 +106,11 @@ class Step:
             rounds.
         participants: at an edge that holds a vote, the devices that take part in the round, by
             their position in `EdgeRound.add`; a device's index here is its `device`. Otherwise ().
-        first_step: at a device, the step of its first ballot in the round. It is above 1 only with
-            `quorum.late: count`, if the device has begun the round late.
+        first_step: at a device, the step of its first ballot in the round. With `quorum.late:
+            count`, it is that of its first ballot since the last step that it has missed.
+        ballot_weights: at an edge with `quorum.late: count`, the number of steps for which each
+            device's ballot stands, by position; 0 for a device without a ballot. It is empty if
+            all have the weight 1. See `late_ballots`.
         step_factor: at a device with its own number of local steps, the factor by which its ballot
             must be scaled; see `unequal_steps`. `lr` already has this factor. Otherwise 1.
     """
@@ -122,6 +126,7 @@ class Step:
     regrouped: bool = False
     participants: tuple[int, ...] = ()
     first_step: int = 1
+    ballot_weights: Mapping[int, float] = field(default_factory=dict, hash=False)
     step_factor: float = 1.0
 
     def draw(self, purpose: str) -> np.random.Generator:
@@ -207,12 +212,16 @@ class EdgeRound(ABC):
     update that all of them apply. At the end, it sums up the round in a report for the cloud.
     """
 
+    late_ballot_rule: LateBallotRule = "once"
+    """How a late ballot counts; see `late_ballots`. With any rule but "once", `decide` must use
+    `Step.ballot_weights`."""
+
     @abstractmethod
     def add(self, device: int, ballot: bytes) -> None:
         """Add a device's ballot (its encoded gradient or update) to the current step.
 
         A step has at most one ballot of each device. With `quorum.late: count`, that ballot may
-        have been made for an earlier step of the round.
+        have been made for an earlier step of the round; see `late_ballot_rule`.
 
         Args:
             device: the sender's position in the cluster.

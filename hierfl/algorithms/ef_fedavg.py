@@ -18,8 +18,8 @@ and at the round's end
     edge q:     r_q += sum_s move;   report Q(r_q);   r_q -= Q(r_q);   p_q <- 0
     cloud:      change = -sum_q p_q Q(r_q)
 
-A_k is the mean over the devices, weighted by samples, with scales clipped at 4 times the cluster's
-median, or another method of `aggregation`. Q is any codec, by default qsgd with 4 bits. A report
+A_k is the mean over the devices, weighted by samples, or another method of
+`aggregation`. Q is any codec, by default qsgd with 4 bits. A report
 contains the moves, not the decisions. It therefore includes p_q, the part of the moves that the
 decisions have not transmitted yet, and all nodes receive it with the next base.
 

@@ -16,28 +16,24 @@ mean_q C_q is the sum of all weighted deltas. This needs constant weights, so an
 all its samples, not by those that took part. If the weights change, because devices have moved or
 nodes are missing, the edges send Q4 of their whole new C_q, and the cloud forms the mean anew.
 
-If late ballots count, a device has a ballot only in some steps. Then u is the sum of the step's
-S_k b_k divided by the number of the round's devices, so a ballot has the same weight in any step.
-And the limit of `clip` holds per step: after n steps without a ballot, it is n + 1 times as high.
-So a device can never send more in a round than if it had a ballot in each step.
+If late ballots count, a device has a ballot only in some steps. Then u is sum_k a_k S_k b_k / K,
+with the weights a_k of `late_ballots`, and S_k is clipped before it is weighted.
 
-The scales S are sent once per round. The Lion step is from Chen et al. 2023 (arXiv 2302.06675). The
-correction is SCAFFOLD's (arXiv 1910.06378), applied between edges, with quantized messages;
-`region_drift` extends it to regions.
+The scales S are sent once per round, and again after missed steps. The Lion step is from Chen et
+al. 2023 (arXiv 2302.06675). The correction is SCAFFOLD's (arXiv 1910.06378), applied between
+edges, with quantized messages; `region_drift` extends it to regions.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
 from typing import Any, ClassVar
 
 import numpy as np
 
 from hierfl.algorithms import options
 from hierfl.algorithms.aggregation import (
-    AGGREGATION_METHODS,
+    DEFAULT_AGGREGATION,
     BallotAggregator,
     SliceReader,
     check_scales,
@@ -85,7 +81,7 @@ class EFLion(Algorithm):
     A decision has ceil(d/8) bytes. A report has the exact tally and the change of the edge's
     control variate.
 
-    `algorithm.options`: `aggregation` (default clip) is the method that combines the S_k b_k (see
+    `algorithm.options`: `aggregation` (default auto) is the method that combines the S_k b_k (see
     `aggregation`). `correction_bits` (1 to 8, default 4) are the bits per coordinate of Q4; 1 means
     signs with a scale per tensor. `algorithm.momentum` and `algorithm.tie` are ignored.
 
@@ -98,7 +94,7 @@ class EFLion(Algorithm):
     even_steps = True
     counts_steps = True
     option_defaults: ClassVar[Mapping[str, Any]] = {
-        "aggregation": AGGREGATION_METHODS[0],
+        "aggregation": DEFAULT_AGGREGATION,
         "correction_bits": 4,
     }
 
@@ -110,7 +106,7 @@ class EFLion(Algorithm):
         self.control_variate_codec: Codec = (
             Sign(layout) if bits == 1 else Rounding(layout, bits=bits)
         )
-        self.aggregation = BallotAggregator(self.options["aggregation"])
+        self.aggregation = BallotAggregator.choose(self.options["aggregation"], settings)
 
     # -- device ----------------------------------------------------------------------------------
 
@@ -253,8 +249,8 @@ class EFLionRound(TallyRound):
         super().__init__(algorithm.layout.d, state)
         self._algorithm = algorithm
         self._cluster_size = len(examples)
-        self._examples = examples  # a device that joins during the round changes them
-        self._missed_steps = Counter[int]()  # since each device's last ballot, if late ones count
+        if algorithm.aggregation.weights_late_ballots:
+            self.late_ballot_rule = "weighted"
         self._scales: dict[int, SliceReader] = {}
         self._clipped_scales: dict[int, SliceReader] = {}
         self._median_scales: SliceReader | None = None
@@ -270,7 +266,7 @@ class EFLionRound(TallyRound):
         """
         devices = self._last_trusted
         if devices and devices == sorted(self._scales) and self._algorithm.aggregation.takes_mean:
-            self._early_mean = ScaledSignsMean(self._d, devices, self._get_step_scales)
+            self._early_mean = ScaledSignsMean(self._d, devices, self._get_clipped_scales)
 
     def add(self, device: int, ballot: bytes) -> None:
         """Store a device's signs for this step, and the magnitudes sent with its first step."""
@@ -297,29 +293,24 @@ class EFLionRound(TallyRound):
         aggregation = self._algorithm.aggregation
         vectors = {device: self._make_scaled_signs_reader(device) for device in self._ballots}
         trusted = aggregation.select_trusted_devices(state, self._cluster_size, d, vectors, at)
-        if aggregation.takes_mean:
+        if at.ballot_weights:
+            shares = [at.ballot_weights[k] / len(at.ballot_weights) for k in trusted]
+            mean = aggregation.combine_vectors(d, shares, [vectors[k] for k in trusted])
+        elif aggregation.takes_mean:
             mean = self._complete_mean(trusted)
         else:
-            weights = [1 / len(trusted)] * len(trusted)
-            mean = aggregation.combine_vectors(d, weights, [vectors[k] for k in trusted])
+            shares = [1 / len(trusted)] * len(trusted)
+            mean = aggregation.combine_vectors(d, shares, [vectors[k] for k in trusted])
         self._last_trusted = trusted
+        self._early_mean = None
         self._ballots.clear()
-        if self._algorithm.settings.counts_late_ballots:
-            sampled = at.participants or range(self._cluster_size)
-            voters = [device for device in sampled if self._examples[device]]
-            if len(vectors) != len(voters):
-                mean *= np.float32(len(vectors) / len(voters))
-            self._missed_steps.update(voters)
-            for device in vectors:
-                del self._missed_steps[device]
         return mean
 
     def _complete_mean(self, devices: list[int]) -> np.ndarray:
         """Return the mean of the devices' S_k b_k in this step, float32[d]."""
         if self._early_mean is not None and self._early_mean.devices != devices:
             self._early_mean = None
-        mean = self._early_mean or ScaledSignsMean(self._d, devices, self._get_step_scales)
-        self._early_mean = None
+        mean = self._early_mean or ScaledSignsMean(self._d, devices, self._get_clipped_scales)
         mean.add_ballots(self._ballots)
         return mean.vector
 
@@ -352,7 +343,7 @@ class EFLionRound(TallyRound):
 
     def _make_scaled_signs_reader(self, device: int) -> Callable[[slice], np.ndarray]:
         """Return a function that computes S_k b_k for a slice."""
-        scales = self._get_step_scales(device)
+        scales = self._get_clipped_scales(device)
         bits = self._ballots[device]
 
         def vector(block: slice) -> np.ndarray:
@@ -361,16 +352,6 @@ class EFLionRound(TallyRound):
             return scaled
 
         return vector
-
-    def _get_step_scales(self, device: int) -> SliceReader:
-        """Return a device's scales in this step: clipped, but less so after missed steps."""
-        scales = self._get_clipped_scales(device)
-        missed = self._missed_steps[device]
-        own_scales = self._scales.get(device, scales)
-        # `trust` judges a device by its ballots, so a few large ones would escape it.
-        if missed and scales is not own_scales and self._algorithm.aggregation.method != "trust":
-            return partial(_read_with_raised_limit, own_scales, scales, missed + 1)
-        return scales
 
     def _get_clipped_scales(self, device: int) -> SliceReader:
         """Return a device's scales, after clipping.
@@ -417,11 +398,3 @@ class EFLionRound(TallyRound):
         del control_variate_error
         state["own"] += algorithm.control_variate_codec.decode(delta)
         return super().report(at) + delta
-
-
-def _read_with_raised_limit(
-    scales: SliceReader, clipped: SliceReader, factor: int, block: slice
-) -> np.ndarray:
-    """Return a slice of `scales`, clipped at `factor` times the limit that has given `clipped`."""
-    raised: np.ndarray = np.minimum(scales(block), np.float32(factor) * clipped(block))
-    return raised

@@ -1,8 +1,8 @@
 """EF-SignSGD for a hierarchy: signs with a scale per tensor, and error feedback on every link.
 
 Let S(x) = mean |x| sign(x) per tensor (1 bit per coordinate and 4 bytes per tensor). A_k is the
-mean over devices, weighted by samples, with scales clipped at 4 times the cluster's median, or
-another method of `aggregation`. In round t at edge q, step s:
+mean over devices, weighted by samples, or another method of `aggregation`. In round t at edge q,
+step s:
 
     device k:   e_k += g_k;                         ballot S(e_k);       e_k -= S(e_k)
     edge q:     e_q += A_k S(e_k);                  decision v = S(e_q); e_q -= v
@@ -33,7 +33,7 @@ import numpy as np
 
 from hierfl.algorithms import options
 from hierfl.algorithms.aggregation import (
-    AGGREGATION_METHODS,
+    DEFAULT_AGGREGATION,
     ROBUST_AGGREGATORS,
     BallotAggregator,
     check_scales,
@@ -46,7 +46,7 @@ from hierfl.algorithms.base import (
     State,
     Step,
 )
-from hierfl.algorithms.mean import AveragingAlgorithm, AveragingRound
+from hierfl.algorithms.mean import AveragingAlgorithm, AveragingRound, compute_ballot_shares
 from hierfl.codecs import FactoredSign, Qsgd, Sign, TopKSign, error_feedback
 from hierfl.errors import ConfigError
 from hierfl.numerics.layout import Layout
@@ -57,7 +57,7 @@ class EFSignSGD(AveragingAlgorithm):
 
     A ballot and a decision have ceil(d/8) bytes plus 4 bytes per tensor.
 
-    `algorithm.options`: `aggregation` (default clip) is the method that combines the devices'
+    `algorithm.options`: `aggregation` (default auto) is the method that combines the devices'
     vectors (see `aggregation`). `fraction` (default 1) is the share of coordinates in a ballot.
     `algorithm.momentum` and `algorithm.tie` are ignored.
 
@@ -69,7 +69,7 @@ class EFSignSGD(AveragingAlgorithm):
     uplink = "qsgd"
     ballot_format: BallotFormat | None = "signs"
     option_defaults: ClassVar[Mapping[str, Any]] = {
-        "aggregation": AGGREGATION_METHODS[0],
+        "aggregation": DEFAULT_AGGREGATION,
         "fraction": 1.0,
     }
     """The options with their defaults."""
@@ -91,7 +91,7 @@ class EFSignSGD(AveragingAlgorithm):
         self.ballot_codec = (
             TopKSign(layout, fraction=option_values["fraction"]) if is_sparse else self.codec
         )
-        self.aggregation = BallotAggregator(option_values["aggregation"])
+        self.aggregation = BallotAggregator.choose(option_values["aggregation"], settings)
         self.report_codec = settings.uplink or Qsgd(layout)
 
     def make_codec(self, layout: Layout) -> Sign | FactoredSign:
@@ -151,6 +151,8 @@ class EFSignRound(AveragingRound):
         self._algorithm = algorithm
         self._examples = examples
         self._ballots: dict[int, tuple[np.ndarray, Any]] = {}
+        if algorithm.aggregation.weights_late_ballots:
+            self.late_ballot_rule = "held"
 
     def add(self, device: int, ballot: bytes) -> None:
         """Store a device's ballot (its scaled signs) until the step is closed.
@@ -176,8 +178,7 @@ class EFSignRound(AveragingRound):
         trusted = aggregation.select_trusted_devices(
             self._state, len(self._examples), d, vectors, at
         )
-        total = sum(self._examples[k] for k in trusted)
-        weights = [self._examples[k] / total for k in trusted]
+        weights = compute_ballot_shares(self._examples, trusted, at)
         return aggregation.combine_vectors(d, weights, [vectors[k] for k in trusted])
 
     def decide(self, at: Step) -> bytes:

@@ -29,7 +29,7 @@ from hierfl.algorithms.base import (
     Step,
     WeightedReport,
 )
-from hierfl.algorithms.mean import SampleWeightedMean, compute_mean_change, update_momentum
+from hierfl.algorithms.mean import SampleWeightedMean, compute_mean_change, update_sgd_momentum
 from hierfl.codecs import AnyCodec, Qsgd, encode
 from hierfl.numerics.layout import Layout
 
@@ -70,7 +70,7 @@ class HierQSGD(Algorithm):
     def ballot(self, state: State, gradient: np.ndarray, at: Step) -> bytes:
         """Update the device's momentum with the gradient, and return it quantized by QSGD."""
         momentum = state["momentum"]
-        update_momentum(momentum, gradient, self.settings.momentum)
+        update_sgd_momentum(momentum, gradient, self.settings.momentum, at)
         return self.codec.encode(momentum, at.draw("ballot"))
 
     def apply(self, weights: np.ndarray, decision: bytes, at: Step) -> None:
@@ -93,6 +93,8 @@ class HierQSGD(Algorithm):
 
 class _HierQSGDRound(EdgeRound):
     """One round of `hier-qsgd` at an edge."""
+
+    late_ballot_rule = "held"
 
     def __init__(self, algorithm: HierQSGD, examples: Sequence[int]) -> None:
         self._codec = algorithm.codec

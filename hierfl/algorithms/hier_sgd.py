@@ -29,7 +29,7 @@ from hierfl.algorithms.mean import (
     AveragingRound,
     OverTheAirMean,
     SampleWeightedMean,
-    update_momentum,
+    update_sgd_momentum,
 )
 from hierfl.codecs import Float32
 from hierfl.numerics.accelerator import to_host
@@ -67,7 +67,7 @@ class HierSGD(AveragingAlgorithm):
     def ballot(self, state: State, gradient: np.ndarray, at: Step) -> bytes:
         """Update the momentum with the gradient, and return the momentum as float32 bytes."""
         momentum = state["momentum"]
-        update_momentum(momentum, gradient, self.settings.momentum)
+        update_sgd_momentum(momentum, gradient, self.settings.momentum, at)
         return vector_to_bytes(to_host(momentum))
 
     def apply(self, weights: np.ndarray, decision: bytes, at: Step) -> None:
@@ -101,9 +101,11 @@ class _HierSGDRound(AveragingRound):
         layout = algorithm.layout
         air = algorithm.settings.air
         self._layout = layout
-        self._mean = (
-            OverTheAirMean(air, layout, examples) if air else SampleWeightedMean(layout.d, examples)
-        )
+        self._mean = SampleWeightedMean(layout.d, examples)
+        if air:
+            self._mean = OverTheAirMean(air, layout, examples)
+        else:
+            self.late_ballot_rule = "held"
 
     def add(self, device: int, ballot: bytes) -> None:
         """Store a ballot until the step is closed."""

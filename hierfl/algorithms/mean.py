@@ -21,6 +21,26 @@ _BLOCK_COORDINATES = 1 << 18
 """The number of coordinates that are added at a time."""
 
 
+def compute_ballot_shares(examples: Sequence[int], devices: Sequence[int], at: Step) -> list[float]:
+    """Return the shares of some devices' ballots in a mean that is weighted by samples.
+
+    The shares add up to 1. With `Step.ballot_weights` they do so only on average over the steps,
+    since a device without a ballot keeps its share for a later step.
+
+    Args:
+        examples: the number of samples of each device of the cluster, by position.
+        devices: the positions of the devices whose ballots count.
+        at: the step.
+
+    >>> at = Step(0, "edge", 1, 1, np.float32(0), ballot_weights={0: 1, 1: 2, 2: 0})
+    >>> compute_ballot_shares([2, 1, 1], [0, 1], at)
+    [0.5, 0.5]
+    """
+    weights = at.ballot_weights or dict.fromkeys(devices, 1)
+    total = sum(examples[device] for device in weights)
+    return [weights[device] * examples[device] / total for device in devices]
+
+
 class SampleWeightedMean:
     """Averages one vector per device, weighted by samples, added in the order of their positions.
 
@@ -54,12 +74,13 @@ class SampleWeightedMean:
         """Return the mean, float32[d], and clear the vectors; there must be at least one.
 
         Args:
-            at: the step, used as the key of random draws by subclasses.
+            at: the step, with the weights of late ballots.
         """
-        total = sum(self._examples[device] for device in self._vectors)
+        devices = sorted(self._vectors)
+        shares = compute_ballot_shares(self._examples, devices, at)
         mean = np.zeros(self._d, np.float32)
-        for device in sorted(self._vectors):
-            mean += np.float32(self._examples[device] / total) * self._vectors[device]
+        for device, share in zip(devices, shares, strict=True):
+            mean += np.float32(share) * self._vectors[device]
         self._vectors.clear()
         return mean
 
@@ -126,6 +147,16 @@ def update_momentum(momentum: np.ndarray, gradient: np.ndarray, beta: float) -> 
         part = momentum[block]
         part *= share
         part += (1 - share) * gradient[block]  # a temporary vector of the block's size
+
+
+def update_sgd_momentum(momentum: np.ndarray, gradient: np.ndarray, beta: float, at: Step) -> None:
+    """Update a momentum that is sent as the ballot; after a restart, it begins as the gradient.
+
+    From 0, it would need about 1 / (1 - beta) steps to reach its size, and until then its device
+    would weigh less than the others.
+    """
+    is_restarted = at.round > 1 and at.step == at.first_step and not momentum.any()
+    update_momentum(momentum, gradient, 0 if is_restarted else beta)
 
 
 def sum_weighted_reports(

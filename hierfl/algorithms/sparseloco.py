@@ -26,11 +26,13 @@ import numpy as np
 
 from hierfl.algorithms import options
 from hierfl.algorithms.base import EdgeRound, LocalSteps, PayloadLengths, Settings, State, Step
+from hierfl.algorithms.late_ballots import MAX_HELD_WEIGHT
 from hierfl.algorithms.local_optimizers import LocalAdam, restart_local_optimizer
 from hierfl.algorithms.mean import (
     MAX_BALLOT_MAGNITUDE,
     AveragingAlgorithm,
     AveragingRound,
+    compute_ballot_shares,
 )
 from hierfl.algorithms.mean_vote import TYPICAL_CLUSTER_SIZE
 from hierfl.codecs import TopKTwoBit, error_feedback
@@ -133,8 +135,8 @@ class SparseLoCo(AveragingAlgorithm, LocalSteps):
         if not count or len(decision) != head + count * size:
             raise PayloadError(f"a decision of {len(decision)} bytes on {count} ballots")
         shares = np.frombuffer(decision, "<f4", count, _DEVICE_COUNT_HEADER.size).astype(np.float32)
-        if not ((shares >= 0) & (shares <= 1)).all():
-            raise PayloadError("a decision with shares outside [0, 1]")
+        if not ((shares >= 0) & (shares <= MAX_HELD_WEIGHT)).all():
+            raise PayloadError(f"a decision with shares outside [0, {MAX_HELD_WEIGHT}]")
         mean = np.zeros(self.layout.d, np.float32)
         for i, share in enumerate(shares):
             start = head + i * size
@@ -167,6 +169,8 @@ class SparseLoCo(AveragingAlgorithm, LocalSteps):
 class _SparseLoCoRound(AveragingRound):
     """One round of `sparseloco` at an edge."""
 
+    late_ballot_rule = "held"
+
     def __init__(self, algorithm: SparseLoCo, state: State, examples: Sequence[int]) -> None:
         super().__init__(algorithm, state)
         self._algorithm = algorithm
@@ -182,8 +186,7 @@ class _SparseLoCoRound(AveragingRound):
     def decide(self, at: Step) -> bytes:
         """Return the ballots and their devices' shares, in the order of the devices' positions."""
         devices = sorted(self._ballots)
-        samples = np.array([self._examples[device] for device in devices], np.float64)
-        shares: bytes = (samples / samples.sum()).astype("<f4").tobytes()
+        shares = np.array(compute_ballot_shares(self._examples, devices, at), "<f4").tobytes()
         ballots = b"".join(self._ballots[device] for device in devices)
         self._ballots.clear()
         decision = _DEVICE_COUNT_HEADER.pack(len(devices)) + shares + ballots

@@ -407,8 +407,8 @@ SINGLE_BALLOT_OPTIONS = Feature(
     lambda setup: (
         AlgorithmTrait.COMMON_SCALES in setup.traits
         and (
-            setup.config.algorithm.options.get("aggregation", "clip")
-            not in ("clip", "clip-norm", "mean")
+            setup.config.algorithm.options.get("aggregation", "auto")
+            not in ("auto", "clip", "clip-norm", "mean")
             or setup.config.algorithm.options.get("fraction", 1) != 1
         )
     ),

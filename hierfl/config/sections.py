@@ -365,8 +365,9 @@ class Quorum(ConfigSection):
             least `heartbeat`. A waiting node pings twice in this time; null: 540.
         wait_for_slow_devices: whether the deadline of a step is always `step_timeout`, instead of
             three times the usual duration. A disconnected device delays only one step.
-        late: `count` closes a step soon after its quorum, and counts a slow device's ballot in the
-            step in which it arrives. It needs `devices` below 1; null: late ballots are ignored.
+        late: `count` closes a step soon after its quorum, and counts a slow device's ballot when it
+            arrives, for all steps since its last one. It needs `devices` below 1; null: late
+            ballots are ignored.
     """
 
     devices: Share = 1.0

@@ -245,7 +245,7 @@ def _make_algorithm(config: Config, layout: Layout, ballots: int) -> Algorithm:
         corrects_regions=config.tree.has_regions and algorithm_type.change is EFLion.change,
         factors=resolve_rate_factors(rates, layout),
         summed=ballots if config.is_masked else 0,
-        counts_late_ballots=config.quorum.counts_late_ballots,
+        admits_strangers=config.admits_strangers,
     )
     return (add_rate_factors(algorithm_type) if settings.factors else algorithm_type)(
         layout, settings

@@ -37,11 +37,13 @@ class DeviceTurnout(NamedTuple):
         ballots: the number of its ballots that have counted.
         counted_rounds: the share of a round's steps that had its ballot, summed over the rounds.
         rested_rounds: the number of rounds for which it was not sampled.
+        made_up_rounds: like `counted_rounds`, for the other steps that its late ballots stood for.
     """
 
     ballots: int = 0
     counted_rounds: float = 0.0
     rested_rounds: float = 0.0
+    made_up_rounds: float = 0.0
 
 
 @dataclass
@@ -65,13 +67,14 @@ class TurnoutTotals:
                 earlier.ballots + turnout.ballots,
                 earlier.counted_rounds + turnout.counted_rounds,
                 earlier.rested_rounds + turnout.rested_rounds,
+                earlier.made_up_rounds + turnout.made_up_rounds,
             )
 
     def merge_rounds(self) -> dict[str, DeviceTurnout]:
         """Return each device's turnout as that of a single round, which a region reports."""
         return {
-            name: DeviceTurnout(ballots, counted / self.rounds, rested / self.rounds)
-            for name, (ballots, counted, rested) in self.devices.items()
+            name: DeviceTurnout(ballots, *(share / self.rounds for share in shares))
+            for name, (ballots, *shares) in self.devices.items()
         }
 
     def to_json(self) -> dict[str, Any]:
@@ -114,19 +117,19 @@ def encode_turnouts(turnouts: Mapping[str, DeviceTurnout]) -> str:
     """Return a round's turnouts by device as the text of `Report.turnout`.
 
     >>> encode_turnouts({"pi-1": DeviceTurnout(2, 2 / 3, 0)})
-    '{"pi-1":[2,0.66667,0]}'
+    '{"pi-1":[2,0.66667,0,0.0]}'
     """
     return _encode_by_device(
         {
-            name: [ballots, round(counted, 5), round(rested, 5)]
-            for name, (ballots, counted, rested) in turnouts.items()
+            name: [ballots, *(round(share, 5) for share in shares)]
+            for name, (ballots, *shares) in turnouts.items()
         }
     )
 
 
 def decode_turnouts(text: str) -> dict[str, DeviceTurnout]:
     """Parse the result of `encode_turnouts`; raise PayloadError if it is malformed."""
-    entries = _decode_by_device(dict[str, tuple[JsonCount, _Fraction, _Fraction]], text)
+    entries = _decode_by_device(dict[str, tuple[JsonCount, _Fraction, _Fraction, _Fraction]], text)
     return {name: DeviceTurnout(*entry) for name, entry in entries.items()}
 
 

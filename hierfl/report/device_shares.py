@@ -18,13 +18,20 @@ def render_shares_section(runs: Sequence[RunResult]) -> str:
     left_out = 0
     for run in runs:
         prefix = f"{run.label}: " if len(runs) > 1 else ""
-        shares = sorted(run.device_shares.items(), key=lambda entry: entry[1].counted_share or 0)
+        shares = sorted(run.device_shares.items(), key=lambda entry: entry[1].heard_share)
         left_out += len(shares[MAX_DEVICE_ROWS:])
         for name, share in shares[:MAX_DEVICE_ROWS]:
             data = _format_share(share.data_share)
             counted = _format_share(share.counted_share)
-            rows.append([prefix + name, data, counted, f"{share.ballots:,}"])
-    headers = ["device", "share of the data", "steps with its ballot", "ballots"]
+            made_up = _format_share(share.made_up_share or None)
+            rows.append([prefix + name, data, counted, made_up, f"{share.ballots:,}"])
+    headers = [
+        "device",
+        "share of the data",
+        "steps with its ballot",
+        "steps made up for",
+        "ballots",
+    ]
     more = f"<p>{left_out:,} more devices are in {RunFiles.SUMMARY}.</p>" if left_out else ""
     return render_filled_columns(headers, rows) + more
 

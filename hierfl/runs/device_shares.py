@@ -23,6 +23,19 @@ MAX_LITTLE_SAY = 0.6
 Equal devices stay above this share, even if a busy machine makes each of them late at times.
 """
 
+MAX_LITTLE_LATE_SAY = 0.8
+"""The same with late ballots, with which a device that is only slow should have its full say."""
+
+COUNTED_ONCE_REMEDY = (
+    "This algorithm counts a late ballot only once, so more rounds do not help; ef-lion with its "
+    "default aggregation gives such a ballot the weight of the missed steps."
+)
+
+SHORT_RUN_REMEDY = (
+    "A late ballot gets its full weight only in longer runs and rounds: raise algorithm.rounds or "
+    "algorithm.edge_steps."
+)
+
 
 @dataclass(frozen=True)
 class DeviceShare:
@@ -33,11 +46,19 @@ class DeviceShare:
         counted_share: the share of the steps in which a ballot of the device has counted, from 0
             to 1. Rounds for which the device was not sampled are left out; None: all were.
         data_share: the device's share of all training samples, to two digits; None: unknown.
+        made_up_share: the share of the steps that had no ballot of the device, but for which one of
+            its late ballots has stood.
     """
 
     ballots: int
     counted_share: float | None
     data_share: float | None
+    made_up_share: float = 0.0
+
+    @property
+    def heard_share(self) -> float:
+        """The share of the steps for which the device's ballots have stood, from 0 to 1."""
+        return (self.counted_share or 0.0) + self.made_up_share
 
 
 def compute_device_shares(
@@ -62,13 +83,14 @@ def compute_device_shares(
     for name in tree.devices:
         if name in unreported or (name in tree.later and name not in known):
             continue
-        ballots, counted, rested = turnout.devices.get(name, DeviceTurnout())
+        ballots, counted, rested, made_up = turnout.devices.get(name, DeviceTurnout())
         asked = turnout.rounds - rested
         counted_share = round(min(1.0, counted / asked), 3) if asked > 0 else None
+        made_up_share = round(made_up / asked, 3) if asked > 0 else 0.0
         data_share = None
         if total and name in samples:
             data_share = float(f"{samples[name] / total:.{SHARE_DIGITS}g}")
-        shares[name] = DeviceShare(ballots, counted_share, data_share)
+        shares[name] = DeviceShare(ballots, counted_share, data_share, made_up_share)
     return shares
 
 
@@ -79,29 +101,29 @@ def read_device_shares(summary: Mapping[str, Any] | None) -> dict[str, DeviceSha
     return {}
 
 
-def find_unheard_devices(shares: Mapping[str, DeviceShare]) -> list[str]:
+def find_unheard_devices(shares: Mapping[str, DeviceShare], are_late: bool = False) -> list[str]:
     """Return the devices that hold a large part of the data and had little say; the least first.
 
-    A device's say is its `counted_share`, divided by the largest one. The devices with the least
+    A device's say is its `heard_share`, divided by the largest one. The devices with the least
     say are returned if their share of the data is at least as large as the say of each. So a
     quarter of the data must count in a quarter of the steps. If no share of the data is known, all
-    devices count as equally large.
+    devices count as equally large. If late ballots count (`are_late`), the data need only reach
+    `MIN_UNHEARD_DATA`, since that setting promises to learn from the slow devices.
     """
     counted = {
-        name: share.counted_share
-        for name, share in shares.items()
-        if share.counted_share is not None
+        name: share.heard_share for name, share in shares.items() if share.counted_share is not None
     }
     most = max(counted.values(), default=0.0)
     knows_data = any(share.data_share for share in shares.values())
     ranked = sorted(counted, key=counted.__getitem__)
     unheard: list[str] = []
     data = 0.0
+    max_say = MAX_LITTLE_LATE_SAY if are_late else MAX_LITTLE_SAY
     for count, name in enumerate(ranked, start=1):
-        if counted[name] >= MAX_LITTLE_SAY * most:
+        if counted[name] >= max_say * most:
             break
         data += (shares[name].data_share or 0.0) if knows_data else 1 / len(shares)
-        if data >= max(MIN_UNHEARD_DATA, counted[name] / most):
+        if data >= MIN_UNHEARD_DATA and (are_late or data >= counted[name] / most):
             unheard = ranked[:count]
     return unheard
 
@@ -116,10 +138,10 @@ def describe_unheard_data(
         shares: the result of `compute_device_shares`.
         missed: the number of rounds from which each node was absent.
     """
-    names = find_unheard_devices(shares)
+    names = find_unheard_devices(shares, config.quorum.counts_late_ballots)
     if not names:
         return ""
-    counted = max(shares[name].counted_share or 0.0 for name in names)
+    counted = max(shares[name].heard_share for name in names)
     data = sum(shares[name].data_share or 0.0 for name in names)
     size = f", with {min(data, 1):.0%} of the data," if data else ""
     steps = f"in {'only' if len(names) == 1 else 'at most'} {counted:.0%} of the steps"
@@ -128,6 +150,10 @@ def describe_unheard_data(
     remedy = describe_waiting_remedy(config)
     if any(missed.get(name) for name in names):  # the cloud cannot tell why a device was absent
         remedy += " If a node was off, train again while it is on."
+    is_only_late = any(shares[name].ballots and not missed.get(name) for name in names)
+    if config.quorum.counts_late_ballots and is_only_late:
+        is_weighted = any(share.made_up_share for share in shares.values())
+        remedy = f"{SHORT_RUN_REMEDY if is_weighted else COUNTED_ONCE_REMEDY} {remedy}"
     problem = f"{join_names(names)}{size} had little say in the model: {ballots}."
     return f"{problem} {remedy}"
 
@@ -137,7 +163,7 @@ def describe_seldom_heard_devices(shares: Mapping[str, DeviceShare]) -> str:
 
     Even a small share of the data can be the only one that has some class.
     """
-    counted = {name: share.counted_share or 0.0 for name, share in shares.items() if share.ballots}
+    counted = {name: share.heard_share for name, share in shares.items() if share.ballots}
     most = max(counted.values(), default=0.0)
     names = [name for name in counted if counted[name] < MAX_LITTLE_SAY * most]
     if not names or find_unheard_devices(shares):
@@ -145,8 +171,8 @@ def describe_seldom_heard_devices(shares: Mapping[str, DeviceShare]) -> str:
     at_most = "at most " if len(names) > 1 else ""
     steps = f"{at_most}{max(counted[name] for name in names):.0%} of the steps"
     return (
-        f"{join_names(names)} voted in {steps}. What only such a device's data have, such as a "
-        "class, is learnt more slowly: train more rounds, or compare with a run without a quorum."
+        f"{join_names(names)} counted in {steps}. What only such a device's data have, such as a "
+        "class, counts less, however long the run is: compare with a run without a quorum."
     )
 
 

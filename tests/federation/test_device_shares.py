@@ -36,6 +36,8 @@ SLOW = "speeds={'*': 100ms, d: 2s}"
 
 def load(name):
     (inputs, labels), test = tiny.load()
+    if name == "e":
+        return (inputs[:30], labels[:30]), test
     if name not in SAMPLES:
         return hierfl.Data(None, test)
     first = 10 * "abcd".index(name)
@@ -49,10 +51,11 @@ def list_share_warnings(result):
 
 @pytest.mark.parametrize(("speed", "is_named"), [("350ms", True), ("100ms", False)])
 def test_a_seldom_heard_device_with_few_data_gets_a_note(tmp_path, speed, is_named):
-    sets = ("quorum.late=count", "algorithm.edge_steps=12", f"speeds={{'*': 100ms, b: {speed}}}")
-    result = run(tmp_path, *OWN_DATA, *ONE_EDGE, *sets)
+    sets = ("quorum.late=count", "algorithm.edge_steps=12", f"speeds={{'*': 100ms, e: {speed}}}")
+    edges = "edges=[{name: east, devices: [a, c, d, e]}]"
+    result = run(tmp_path, *OWN_DATA, *ONE_EDGE, *sets, edges, "algorithm.name=hier-signsgd")
     lines = format_summary_lines(rebuild_summary(result.summary, tmp_path), tmp_path)
-    note = f"note: b voted in {result.device_shares['b'].counted_share:.0%} of the steps."
+    note = f"note: e counted in {result.device_shares['e'].counted_share:.0%} of the steps."
     assert (note in "".join(lines)) == is_named and not list_share_warnings(result)
 
 
@@ -96,6 +99,10 @@ def test_late_ballots_count_in_the_shares_and_the_warnings_remedy_works(tmp_path
     assert result.device_shares["a"].ballots == 8 * ROUNDS
     assert 2 * ROUNDS <= result.device_shares["d"].ballots <= 3 * ROUNDS
     (warning,) = list_share_warnings(result)
+    assert "raise algorithm.rounds" in warning
+    assert not list_share_warnings(
+        run(tmp_path / "longer", *sets, "quorum.late=count", "algorithm.rounds=30")
+    )
     assert "remove quorum.late and set quorum.wait_for_slow_devices to true." in warning
     followed = run(tmp_path / "second", *sets, "quorum.wait_for_slow_devices=true")
     assert followed.device_shares["d"].counted_share == 1

@@ -12,6 +12,7 @@ from hypothesis.extra import numpy as hnp
 
 from hierfl.algorithms.base import Change, Settings, State, Step, WeightedReport
 from hierfl.algorithms.ef_lion import EFLion
+from hierfl.algorithms.late_ballots import LateBallotWeights
 from hierfl.codecs.scales import ScalesCodec, decode_log_magnitudes, encode_log_magnitudes
 from hierfl.edge.cluster import EdgeCluster
 from hierfl.errors import RunFailed
@@ -85,8 +86,8 @@ def test_the_residual_and_what_was_sent_are_what_was_meant() -> None:
             np.testing.assert_allclose(sent + state["residual"], meant, atol=1e-4)
 
 
-def test_a_device_that_inflates_its_scales_is_clipped() -> None:
-    algorithm = EFLion(LAYOUT, Settings(steps=1))
+def test_a_stranger_that_inflates_its_scales_is_clipped() -> None:
+    algorithm = EFLion(LAYOUT, Settings(steps=1, admits_strangers=True))
     round_ = algorithm.edge_round(algorithm.edge_state(), [1, 1, 1])
     for device, size in enumerate((0.01, 0.01, 3.0)):
         magnitudes = np.full(LAYOUT.d, size, np.float32)
@@ -185,28 +186,33 @@ def sum_late_means(
     magnitude: float, steps_with_ballot: Sequence[int], method: str = "clip"
 ) -> float:
     """Return what a fourth device adds to the means of 12 steps, beside three that send 1."""
-    algorithm = EFLion(
-        LAYOUT, Settings(steps=12, options={"aggregation": method}, counts_late_ballots=True)
-    )
+    algorithm = EFLion(LAYOUT, Settings(steps=12, options={"aggregation": method}))
     edge_round = algorithm.edge_round(algorithm.edge_state(), [10] * 4)
+    late = LateBallotWeights(edge_round.late_ballot_rule)
 
-    def make_ballot(value: float) -> bytes:
+    def add_ballot(device: int, value: float) -> None:
         vector = np.full(LAYOUT.d, value, np.float32)
-        return algorithm.scales_codec.encode(vector) + signs.pack(vector).tobytes()
+        ballot = algorithm.scales_codec.encode(vector) + signs.pack(vector).tobytes()
+        edge_round.add(device, ballot)
+        late.add(device, ballot)
 
     total = 0.0
     for step in range(1, 13):
         for device in range(3):
-            edge_round.add(device, make_ballot(1))
+            add_ballot(device, 1)
         if step in steps_with_ballot:
-            edge_round.add(3, make_ballot(magnitude))
-        total += edge_round.combine(Step(0, "edge", 1, step, np.float32(0.01))).mean() - 3 / 4
+            add_ballot(3, magnitude)
+        weights = late.close_step(range(4), run_steps=1000).weights
+        at = Step(0, "edge", 1, step, np.float32(0.01), ballot_weights=weights)
+        total += edge_round.combine(at).mean() - (
+            3 / 4 if weights or step in steps_with_ballot else 1
+        )
     return total
 
 
 @pytest.mark.parametrize("steps", [range(1, 13), (3, 6, 9, 12), (12,)])
-def test_a_late_ballot_has_the_weight_of_any_other(steps: Sequence[int]) -> None:
-    assert sum_late_means(2, steps) == pytest.approx(len(steps) * 2 / 4, rel=1e-3)
+def test_a_slow_device_has_the_weight_of_any_other(steps: Sequence[int]) -> None:
+    assert sum_late_means(2, steps) == pytest.approx(12 * 2 / 4, rel=1e-3)
 
 
 @pytest.mark.parametrize("steps", [range(1, 13), (3, 6, 9, 12), (1, 2, 12), (12,)])

@@ -94,12 +94,16 @@ def test_the_model_is_that_of_a_plain_loop_with_stale_gradients(tmp_path):
         return weights.grad
 
     models = [torch.zeros(2, 16)]
+    held = None
     for step in range(1, ROUNDS * STEPS + 1):
         gradients = {name: compute_gradient(models[-1], name) for name in "abc"}
         if step % 3 == 0:  # d has needed two and a half steps
-            gradients["d"] = compute_gradient(models[-3], "d")
+            held = compute_gradient(models[-3], "d")
+        # A round's first ballot arrives in its third step, and makes up for the two before.
+        if weight := [0, 0, 2, 2, 1, 1][(step - 1) % STEPS]:
+            gradients["d"] = weight * held
         total = sum(SAMPLES[name] * gradient for name, gradient in gradients.items())
-        models.append(models[-1] - 0.1 * total / sum(map(SAMPLES.get, gradients)))
+        models.append(models[-1] - 0.1 * total / sum(SAMPLES.values()))
     saved = load_file(tmp_path / "model.safetensors")["1.weight"]
     torch.testing.assert_close(saved, models[-1])
 

@@ -116,12 +116,24 @@ def test_compressed_ballots_have_the_decay(sets, expected):
     [
         (FEDAVG, make_sgd, 5),
         ([*FEDAVG, ADAM], make_adamw, 5),
-        (["algorithm.name=hier-sgd"], make_sgd, 1),
     ],
 )
 def test_a_device_that_has_missed_a_round_has_a_new_optimizer(sets, make_optimizer, steps):
     found = train([*sets, *IN_TURNS]).strategy.base
     np.testing.assert_allclose(found, train_in_pytorch(make_optimizer, TURNS, steps), atol=1e-5)
+
+
+def test_the_momentum_of_a_returning_device_of_sgd_begins_as_its_gradient():
+    weights = START.copy()
+    momenta = {"east-0": 0}  # only the run's first momentum begins at 0
+    for (name,) in TURNS:
+        momentum = momenta.get(name, weights - TARGETS[name])
+        for _ in range(2):
+            momentum = 0.9 * momentum + 0.1 * (weights - TARGETS[name])
+            weights = weights - LR * momentum
+        momenta = {name: momentum}
+    found = train(["algorithm.name=hier-sgd", *IN_TURNS]).strategy.base
+    np.testing.assert_allclose(found, weights, atol=1e-5)
 
 
 @pytest.mark.parametrize("sets", [["algorithm.name=ef-fedavg", ADAM], DENSE_SPARSELOCO])

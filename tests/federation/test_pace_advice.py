@@ -105,7 +105,11 @@ def test_the_pasted_quorum_saves_what_the_advice_says(tmp_path, sets):
     counted_share = second.device_shares["east-3"].counted_share
     assert counted_share == pytest.approx(advice["counted_share"], abs=0.1)
     assert not ADVICE_KEYS & second.summary.keys()
-    assert not any("little say" in line for line in second.warnings)
+    if "algorithm.name=ef-lion" in sets:
+        longer = run(tmp_path / "longer", *sets, *paste_advice(first), "algorithm.rounds=15")
+        assert not any("little say" in line for line in longer.warnings)
+    else:  # a majority vote cannot weight a ballot
+        assert all("only once" in line for line in second.warnings if "little say" in line)
 
 
 @pytest.mark.some(2)

@@ -1,5 +1,7 @@
 """The edge of `ef-lion` has the bits of the plain formulas, in whatever order ballots arrive."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -14,16 +16,17 @@ STEPS = 8
 LR = np.float32(0.01)
 
 
-def compute_plain_mean(scales, ballots, missed, method):
-    """Return the mean of S_k b_k from whole vectors; `missed` are the steps without a ballot."""
+def compute_plain_mean(scales, ballots, weights, method):
+    """Return the mean of S_k b_k from whole vectors; `weights` are those of late ballots."""
     median = np.median([*scales.values()], axis=0)
     limit = np.where(median > 0, 4 * median, 4 * median.max())
     mean = np.zeros(LAYOUT.d, np.float32)
     for device, ballot in sorted(ballots.items()):
         scale = scales.get(device, median)
         if method == "clip" and device in scales:
-            scale = np.minimum(scale, np.float32(missed[device] + 1) * limit)
-        mean += np.float32(1 / len(ballots)) * (ballot * scale)
+            scale = np.minimum(scale, limit)
+        share = weights[device] / len(weights) if weights else 1 / len(ballots)
+        mean += np.float32(share) * (ballot * scale)
     return mean
 
 
@@ -36,9 +39,7 @@ def test_steps_have_the_bits_of_the_formulas(seed, counts_late_ballots, monkeypa
     monkeypatch.setattr(ef_lion, "MAX_EXPANDED_SCALES", generator.choice([0, 1 << 22]))
     devices = int(generator.choice([1, 2, 3, 4, 7, 20]))
     method = "clip" if seed % 4 else "mean"
-    settings = Settings(
-        steps=STEPS, options={"aggregation": method}, counts_late_ballots=counts_late_ballots
-    )
+    settings = Settings(steps=STEPS, options={"aggregation": method})
     algorithm = ef_lion.EFLion(LAYOUT, settings)
     state = algorithm.edge_state()
     for array in state.values():
@@ -65,11 +66,13 @@ def test_steps_have_the_bits_of_the_formulas(seed, counts_late_ballots, monkeypa
             ballots[device] = generator.choice(np.float32([-1, 1]), LAYOUT.d)
             edge_round.add(device, head + signs.pack(ballots[device]).tobytes())
 
-        mean = compute_plain_mean(scales, ballots, missed, method)
         if counts_late_ballots:
-            mean *= np.float32(voters / devices)
+            weights = {k: (missed[k] + 1) * (k in ballots) for k in range(devices)}
+            if {*weights.values()} != {1}:
+                at = replace(at, ballot_weights=weights)
             missed += 1
             missed[[*ballots]] = 0
+        mean = compute_plain_mean(scales, ballots, at.ballot_weights, method)
         corrected = mean + correction
         direction = ef_lion.BETA_1 * momentum + (1 - ef_lion.BETA_1) * corrected
         momentum = ef_lion.BETA_2 * momentum + (1 - ef_lion.BETA_2) * corrected

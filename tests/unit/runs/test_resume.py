@@ -6,7 +6,6 @@ import io
 import json
 import os
 import resource
-import shutil
 from collections.abc import Callable
 from pathlib import Path
 
