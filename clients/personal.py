@@ -116,7 +116,7 @@ class PersonalOptimizer:
 
     def _to_local_step(self, at: Step) -> Step:
         round_ = (at.round - 1) * self._steps + at.step
-        return replace(at, round=round_, step=1, weight=1.0, device=0, devices=1)
+        return replace(at, round=round_, step=1, first_step=1, weight=1.0, device=0, devices=1)
 
     def export_arrays(self) -> dict[str, np.ndarray]:
         """Return the personal parameters and their algorithm states, as arrays for a checkpoint."""

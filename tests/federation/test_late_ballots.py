@@ -152,6 +152,11 @@ def test_batch_norm_has_the_statistics_of_a_device_that_is_not_asked_in_the_last
     np.testing.assert_allclose(saved, inputs.mean(0), atol=1e-5)
 
 
+def test_a_slow_device_with_personal_parameters_stays_in_its_rounds(tmp_path):
+    result = run(tmp_path, *LATE, f"model={__name__}:build_with_batch_norm", "personal=['1.*']")
+    assert result.device_shares["d"].ballots == 2 * ROUNDS
+
+
 @pytest.mark.parametrize(("stalled_step", "newest_step"), [(19, 19), (18, 17), (16, 13)])
 def test_a_sudden_stall_does_not_lose_a_devices_statistics(
     tmp_path, monkeypatch, stalled_step, newest_step
