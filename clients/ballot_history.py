@@ -12,7 +12,7 @@ class BallotHistory:
     """A summary of a device's ballots in a run; it is a part of the device's checkpoints.
 
     Attributes:
-        round: the round of the last ballot; 0: there was none.
+        round: the round of the last ballot or `Abstention`; 0: there was none.
         ballots: the number of ballots since the device's optimizer was new.
         loss: the loss of the last ballot that had one; None: no ballot had one.
     """

@@ -314,6 +314,8 @@ class ModelReplica(BaseReplica):
         try:
             reply = self._make_ballot(at, is_last_step)
         except Abstention:
+            # The optimizer has had the step's gradients, so its state is not outdated.
+            self._history = replace(self._history, round=at.round)
             reply = pb.Ballot(round=at.round, step=at.step, abstains=ALGORITHM_ABSTAINS)
         if is_last_step and (measured := self._algorithm.measure_device(self.state, at)) != {}:
             reply.quantities = encode_quantities(convert_quantities(measured, "measure_device"))

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from hierfl.algorithms.base import Abstention
 from hierfl.algorithms.hier_fedavg import HierFedAvg
 from hierfl.errors import HierflError
 from tests.federation.exact_gradients import (
@@ -121,6 +122,19 @@ def test_compressed_ballots_have_the_decay(sets, expected):
 def test_a_device_that_has_missed_a_round_has_a_new_optimizer(sets, make_optimizer, steps):
     found = train([*sets, *IN_TURNS]).strategy.base
     np.testing.assert_allclose(found, train_in_pytorch(make_optimizer, TURNS, steps), atol=1e-5)
+
+
+class SilentInRound2(HierFedAvg):
+    def ballot(self, state, gradient, at):
+        ballot = super().ballot(state, gradient, at)
+        if at.device and at.round == 2:
+            raise Abstention
+        return ballot
+
+
+def test_a_device_keeps_its_optimizer_while_its_algorithm_abstains():
+    devices = train([f"algorithm.name={__name__}:SilentInRound2", ADAM]).devices
+    assert devices["east-1"].replica.state["steps"] == 3 * 2 * 5
 
 
 def test_the_momentum_of_a_returning_device_of_sgd_begins_as_its_gradient():
