@@ -271,7 +271,7 @@ class VotingRound:
         at = self._get_open_step()
         if not self._counts_late_ballots:
             return at
-        voters = [device for device in at.participants if self._examples[device]]
+        voters = {k: self._examples[k] for k in at.participants if self._examples[k]}
         # With `round_time`, a round can have far more steps than `edge_steps`.
         run_steps = (at.round - 1) * max(self._algorithm.settings.steps, at.step) + at.step
         held, weights = self._late_weights.close_step(voters, run_steps)

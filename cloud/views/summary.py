@@ -23,7 +23,7 @@ from hierfl.runs.adaptation_record import (
 from hierfl.runs.baseline_file import format_baseline_lines
 from hierfl.runs.best_evaluation import read_best_evaluation
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage
-from hierfl.runs.device_shares import describe_seldom_heard_devices, read_device_shares
+from hierfl.runs.device_shares import LITTLE_SAY, describe_seldom_heard_devices, read_device_shares
 from hierfl.runs.metric_keys import NOISE_SUFFIX
 from hierfl.runs.model_choice import ModelChoice
 from hierfl.runs.pace_advice import format_pace_advice
@@ -108,9 +108,11 @@ def _describe_quality(
     for line in summary.conversions or ():
         if not line.startswith(WARNING_PREFIX):
             yield escape_unprintable(line)
-    for line in list_result_warnings(folder, summary.to_json()):
+    warnings = list_result_warnings(folder, summary.to_json())
+    for line in warnings:
         yield WARNING_PREFIX + line
-    if seldom := describe_seldom_heard_devices(read_device_shares(summary.to_json())):
+    seldom = describe_seldom_heard_devices(read_device_shares(summary.to_json()))
+    if seldom and not any(LITTLE_SAY in line for line in warnings):
         yield f"note: {seldom}"
     best_option = "best=True" if summary.usable_by else "`predict` uses it, and --best"
     better = ModelChoice(folder).describe_better_model(best_option)

@@ -80,6 +80,7 @@ class BallotAggregator:
     def choose(cls, option: str, settings: Settings) -> BallotAggregator:
         """Return the aggregator for a value of `algorithm.options.aggregation`."""
         if option != DEFAULT_AGGREGATION:
+            options.check_choice("aggregation", option, (DEFAULT_AGGREGATION, *AGGREGATION_METHODS))
             return cls(option)
         if settings.admits_strangers:
             return cls("clip")

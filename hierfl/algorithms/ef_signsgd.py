@@ -45,6 +45,7 @@ from hierfl.algorithms.base import (
     Settings,
     State,
     Step,
+    count_local_steps,
 )
 from hierfl.algorithms.mean import AveragingAlgorithm, AveragingRound, compute_ballot_shares
 from hierfl.codecs import FactoredSign, Qsgd, Sign, TopKSign, error_feedback
@@ -151,7 +152,7 @@ class EFSignRound(AveragingRound):
         self._algorithm = algorithm
         self._examples = examples
         self._ballots: dict[int, tuple[np.ndarray, Any]] = {}
-        if algorithm.aggregation.weights_late_ballots:
+        if algorithm.aggregation.weights_late_ballots and count_local_steps(algorithm) == 1:
             self.late_ballot_rule = "held"
 
     def add(self, device: int, ballot: bytes) -> None:

@@ -23,7 +23,14 @@ from typing import ClassVar
 
 import numpy as np
 
-from hierfl.algorithms.base import EdgeRound, PayloadLengths, Settings, State, Step
+from hierfl.algorithms.base import (
+    EdgeRound,
+    PayloadLengths,
+    Settings,
+    State,
+    Step,
+    count_local_steps,
+)
 from hierfl.algorithms.mean import (
     AveragingAlgorithm,
     AveragingRound,
@@ -104,7 +111,7 @@ class _HierSGDRound(AveragingRound):
         self._mean = SampleWeightedMean(layout.d, examples)
         if air:
             self._mean = OverTheAirMean(air, layout, examples)
-        else:
+        elif count_local_steps(algorithm) == 1:
             self.late_ballot_rule = "held"
 
     def add(self, device: int, ballot: bytes) -> None:

@@ -10,8 +10,12 @@ An algorithm's `EdgeRound.late_ballot_rule` says how:
     weighted    the ballot is multiplied by that number of steps
     held        the ballot counts again in each step until the next one arrives, and twice until the
                 steps before the round's first ballot are made up for. This is for steps that are
-                proportional to the ballots, where one heavy ballot would overshoot
-    once        the algorithm cannot weight a ballot, and the run's result warns of unheard data
+                proportional to the ballots, where one heavy ballot would overshoot. Old gradients
+                must not outweigh new ones, or they would make the model oscillate, so the added
+                weight is at most that of the step's new ballots
+    once        the algorithm cannot weight a ballot, and the run's result warns of unheard data.
+                A ballot of local steps is such a one: it already leads most of the way to its
+                device's optimum
 
 The edge counts the steps, so a device gains nothing by delaying its ballots. The weights depend
 only on which ballots have counted in which steps of the round, so a replay has the same ones.
@@ -20,7 +24,7 @@ only on which ballots have counted in which steps of the round, so a replay has 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from hierfl.algorithms.base import LateBallotRule
@@ -63,11 +67,11 @@ class LateBallotWeights:
 
     >>> late = LateBallotWeights("weighted")
     >>> late.add(0, b"fast")
-    >>> late.close_step([0, 1], run_steps=100).weights
+    >>> late.close_step({0: 5, 1: 5}, run_steps=100).weights
     {0: 1, 1: 0}
     >>> late.add(0, b"fast"), late.add(1, b"slow")
     (None, None)
-    >>> late.close_step([0, 1], run_steps=101).weights
+    >>> late.close_step({0: 5, 1: 5}, run_steps=101).weights
     {0: 1, 1: 2}
     """
 
@@ -83,11 +87,11 @@ class LateBallotWeights:
         """Note a device's accepted ballot in the open step; None: the device has abstained."""
         self._arrived[device] = ballot
 
-    def close_step(self, voters: Collection[int], run_steps: int) -> StepBallots:
+    def close_step(self, voters: Mapping[int, int], run_steps: int) -> StepBallots:
         """Return the held ballots and the weights of the open step, and open the next one.
 
         Args:
-            voters: the positions of the devices that take part in the round at present.
+            voters: the samples of each device that takes part in the round at present, by position.
             run_steps: the number of the run's steps so far.
         """
         arrived, self._arrived = self._arrived, {}
@@ -107,10 +111,26 @@ class LateBallotWeights:
                     self._held[device] = ballot, self._step + MAX_STEPS_PER_BALLOT - 1
             elif device in self._held and self._step <= self._held[device][1]:
                 held[device] = self._held[device][0]
-            weight = min(owed_steps, limit) if device in arrived or device in held else 0
-            weights[device] = weight
-            self._owed_steps[device] = owed_steps - weight
+            self._owed_steps[device] = owed_steps
+            weights[device] = min(owed_steps, limit) if device in arrived or device in held else 0
+        if self._rule == "held":
+            weights = _limit_added_weights(weights, arrived.keys() & weights.keys(), voters)
+        for device, weight in weights.items():
+            self._owed_steps[device] -= weight
             self.made_up_steps[device] += weight - (device in arrived)
         if all(weight == 1 for weight in weights.values()):
             return StepBallots(held, {})
         return StepBallots(held, weights)
+
+
+def _limit_added_weights(
+    weights: dict[int, float], arrived: Collection[int], samples: Mapping[int, int]
+) -> dict[int, float]:
+    """Lower what the weights add to the ballots that have arrived, to these ballots' samples."""
+    added = {device: weight - (device in arrived) for device, weight in weights.items()}
+    added_samples = sum(weight * samples[device] for device, weight in added.items())
+    new_samples = sum(samples[device] for device in arrived)
+    if added_samples <= new_samples:
+        return weights
+    factor = new_samples / added_samples
+    return {device: (device in arrived) + factor * weight for device, weight in added.items()}

@@ -26,7 +26,6 @@ import numpy as np
 
 from hierfl.algorithms import options
 from hierfl.algorithms.base import EdgeRound, LocalSteps, PayloadLengths, Settings, State, Step
-from hierfl.algorithms.late_ballots import MAX_HELD_WEIGHT
 from hierfl.algorithms.local_optimizers import LocalAdam, restart_local_optimizer
 from hierfl.algorithms.mean import (
     MAX_BALLOT_MAGNITUDE,
@@ -135,8 +134,8 @@ class SparseLoCo(AveragingAlgorithm, LocalSteps):
         if not count or len(decision) != head + count * size:
             raise PayloadError(f"a decision of {len(decision)} bytes on {count} ballots")
         shares = np.frombuffer(decision, "<f4", count, _DEVICE_COUNT_HEADER.size).astype(np.float32)
-        if not ((shares >= 0) & (shares <= MAX_HELD_WEIGHT)).all():
-            raise PayloadError(f"a decision with shares outside [0, {MAX_HELD_WEIGHT}]")
+        if not ((shares >= 0) & (shares <= 1)).all():
+            raise PayloadError("a decision with shares outside [0, 1]")
         mean = np.zeros(self.layout.d, np.float32)
         for i, share in enumerate(shares):
             start = head + i * size
@@ -168,8 +167,6 @@ class SparseLoCo(AveragingAlgorithm, LocalSteps):
 
 class _SparseLoCoRound(AveragingRound):
     """One round of `sparseloco` at an edge."""
-
-    late_ballot_rule = "held"
 
     def __init__(self, algorithm: SparseLoCo, state: State, examples: Sequence[int]) -> None:
         super().__init__(algorithm, state)

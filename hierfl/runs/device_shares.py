@@ -26,14 +26,17 @@ Equal devices stay above this share, even if a busy machine makes each of them l
 MAX_LITTLE_LATE_SAY = 0.8
 """The same with late ballots, with which a device that is only slow should have its full say."""
 
+LITTLE_SAY = "had little say in the model"
+
 COUNTED_ONCE_REMEDY = (
     "This algorithm counts a late ballot only once, so more rounds do not help; ef-lion with its "
-    "default aggregation gives such a ballot the weight of the missed steps."
+    "default aggregation gives such a ballot the weight of the missed steps. With local steps, "
+    "give the fast devices more of them instead."
 )
 
 SHORT_RUN_REMEDY = (
-    "A late ballot gets its full weight only in longer runs and rounds: raise algorithm.rounds or "
-    "algorithm.edge_steps."
+    "A late ballot gets its full weight only in longer runs and rounds, so raise algorithm.rounds "
+    "or algorithm.edge_steps; with SGD, the fast devices must also have most of the data."
 )
 
 
@@ -154,19 +157,19 @@ def describe_unheard_data(
     if config.quorum.counts_late_ballots and is_only_late:
         is_weighted = any(share.made_up_share for share in shares.values())
         remedy = f"{SHORT_RUN_REMEDY if is_weighted else COUNTED_ONCE_REMEDY} {remedy}"
-    problem = f"{join_names(names)}{size} had little say in the model: {ballots}."
+    problem = f"{join_names(names)}{size} {LITTLE_SAY}: {ballots}."
     return f"{problem} {remedy}"
 
 
 def describe_seldom_heard_devices(shares: Mapping[str, DeviceShare]) -> str:
-    """Return a note on devices with little say whose data are too few for the warning; or "".
+    """Return a note on devices with little say, for a result without that warning; or "".
 
     Even a small share of the data can be the only one that has some class.
     """
     counted = {name: share.heard_share for name, share in shares.items() if share.ballots}
     most = max(counted.values(), default=0.0)
     names = [name for name in counted if counted[name] < MAX_LITTLE_SAY * most]
-    if not names or find_unheard_devices(shares):
+    if not names:
         return ""
     at_most = "at most " if len(names) > 1 else ""
     steps = f"{at_most}{max(counted[name] for name in names):.0%} of the steps"

@@ -202,7 +202,7 @@ def sum_late_means(
             add_ballot(device, 1)
         if step in steps_with_ballot:
             add_ballot(3, magnitude)
-        weights = late.close_step(range(4), run_steps=1000).weights
+        weights = late.close_step(dict.fromkeys(range(4), 10), run_steps=1000).weights
         at = Step(0, "edge", 1, step, np.float32(0.01), ballot_weights=weights)
         total += edge_round.combine(at).mean() - (
             3 / 4 if weights or step in steps_with_ballot else 1

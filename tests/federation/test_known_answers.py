@@ -86,7 +86,7 @@ def test_devices_that_differ_in_data_and_size(tmp_path, name):
 
 
 @pytest.mark.some(2)
-@pytest.mark.parametrize("name", RATES)
+@pytest.mark.parametrize("name", [name for name in RATES if name not in WITH_LOCAL_STEPS])
 def test_late_ballots_at_one_of_two_edges(tmp_path, name):
     check_fit(tmp_path, name, DEVICES, TWO_EDGES, *LATE)
 
@@ -100,7 +100,6 @@ def test_late_ballots_at_one_of_two_edges(tmp_path, name):
         ("ef-lion", "algorithm.schedule=constant"),
         ("ef-lion", "speeds.d=6.9s"),
         ("hier-sgd", "speeds.d=6.9s"),
-        ("hier-fedavg", "speeds.d=6.9s"),
     ],
 )
 def test_late_ballots_whatever_the_rate_and_the_steps(tmp_path, name, setting):
@@ -162,6 +161,8 @@ def test_a_majority_vote_finds_the_median_of_the_devices_fits(tmp_path):
     [
         "{name: hier-signsgd}",
         "{name: distributed-lion-mean}",
+        "{name: hier-fedavg}",
+        "{name: ef-fedavg}",
         "{name: ef-lion, options: {aggregation: trust}}",
     ],
 )
@@ -169,6 +170,6 @@ def test_a_majority_vote_finds_the_median_of_the_devices_fits(tmp_path):
 def test_an_algorithm_that_counts_a_late_ballot_once_says_so(tmp_path, algorithm):
     sets = [f"algorithm={algorithm}", "algorithm.rounds=2", "speeds.d=1.9s"]
     result, _ = train(tmp_path, ONE_EDGE, *LATE, *sets)
-    (warning,) = result.warnings
+    (warning,) = (line for line in result.warnings if "little say" in line)
     assert warning.startswith("d, with 33% of the data, had little say")
     assert "counts a late ballot only once" in warning

@@ -68,7 +68,7 @@ def test_a_decision_is_the_weighted_mean_of_the_ballots_in_any_order() -> None:
 def test_a_decision_that_is_none_is_refused() -> None:
     algorithm = SparseLoCo(LAYOUT, Settings())
     ballot = algorithm.codec.encode(gradients(1)[0])
-    share = np.array([2.5], "<f4").tobytes()
+    share = np.array([2.0], "<f4").tobytes()
     for decision in (b"", b"\0\0", b"\1\0" + ballot, b"\1\0" + share + ballot):
         with pytest.raises(PayloadError):
             algorithm.apply(np.zeros(D, np.float32), decision, AT)

@@ -20,7 +20,7 @@ def list_weights(rule, steps, arrivals, run_steps=LONG_RUN, abstentions=()):
         late.add(0, b"fast")
         if step in arrivals:
             late.add(1, None if step in abstentions else b"slow")
-        counted = late.close_step([0, 1], run_steps)
+        counted = late.close_step({0: 3, 1: 1}, run_steps)
         has_ballot = 1 in counted.held or (step in arrivals and step not in abstentions)
         weights.append(counted.weights.get(1, 0) if counted.weights else int(has_ballot))
         assert counted.weights.get(0, 1) == 1
@@ -60,11 +60,20 @@ def test_an_abstention_stands_for_the_steps_before_it(rule):
     assert list_weights(rule, 5, {1, 3, 4, 5}, abstentions={3})[2:] == [0, 1, 1]
 
 
+def test_held_ballots_do_not_outweigh_the_new_ones():
+    late = LateBallotWeights("held")
+    late.add(0, b"small")
+    late.add(1, b"large")
+    late.close_step({0: 1, 1: 4}, LONG_RUN)
+    late.add(0, b"small")
+    assert late.close_step({0: 1, 1: 4}, LONG_RUN) == ({1: b"large"}, {0: 1, 1: 0.25})
+
+
 def test_a_device_that_joins_owes_no_earlier_steps():
     late = LateBallotWeights("weighted")
     for _ in range(5):
         late.add(0, b"")
-        late.close_step([0], LONG_RUN)
+        late.close_step({0: 3}, LONG_RUN)
     late.add(0, b"")
     late.add(1, b"")
-    assert late.close_step([0, 1], LONG_RUN).weights == {}
+    assert late.close_step({0: 3, 1: 1}, LONG_RUN).weights == {}
