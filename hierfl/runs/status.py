@@ -183,11 +183,15 @@ def format_status(status: dict[str, Any], now: float | None = None) -> list[str]
     if "edges" not in status:
         return [str(status["state"]), *map(escape_unprintable, _describe_failure(status))]
     head = f"{status['name']}: {status['state']}, {describe_progress(status)}"
-    output = [head + (f", {status['figures']}" if status["figures"] else "")]
+    worse = status.get("worse_than_former")
+    # The figures of a model that has forgotten something would look better than the one in use.
+    if status["figures"] and not (isinstance(worse, dict) and worse.get("reason")):
+        head += f", {status['figures']}"
+    output = [head]
     output += _describe_failure(status)
     output += [str(absences)] if (absences := status.get("absences")) else []
     output += [f"{node} failed: {why}" for node, why in status.get("failures", {}).items()]
-    output += [describe_worse_model(worse)] if (worse := status.get("worse_than_former")) else []
+    output += [describe_worse_model(worse)] if worse else []
     costs = status.get("node_costs") or {"nodes": {}}
     output += [f"energy: {used}"] if (used := format_run_energy(costs)) else []
     now = time.time() if now is None else now

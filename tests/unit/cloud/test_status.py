@@ -73,6 +73,14 @@ def test_of_a_finished_run_no_nodes_are_shown(keeper: StatusFileWriter, tmp_path
     assert len(format_status(read_status(tmp_path))) == 1
 
 
+def test_a_model_that_has_forgotten_something_is_shown_without_its_figures():
+    worse = {"metric": "loss", "now": None, "former": None, "reason": "the data lack a class"}
+    status = {"name": "pumps", "state": "finished", "training": True, "round": 8, "rounds": 8}
+    status |= {"figures": "accuracy 100%", "edges": [], "running": False}
+    assert "100%" in format_status(status)[0]
+    assert "100%" not in "".join(format_status(status | {"worse_than_former": worse}))
+
+
 def test_an_app_that_only_asks_has_no_rounds(keeper: StatusFileWriter, tmp_path: Path) -> None:
     keeper._update_status()
     sent = {f"{child}_{way}": 0 for child in ("device", "edge") for way in ("up", "down")}
