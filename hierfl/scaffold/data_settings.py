@@ -13,6 +13,7 @@ from hierfl.learning.data.readers.column_roles import ColumnRoles
 from hierfl.quoting import format_shell_command
 from hierfl.scaffold.detect import DetectedData
 from hierfl.scaffold.open_question import QUESTION_MARK
+from hierfl.scaffold.proposals.column_roles import IDENTIFYING_PREFIX
 from hierfl.units import join_names
 
 MAX_SAMPLES_FOR_ENCODER = 5000
@@ -121,6 +122,17 @@ def build_reader_settings(
     if is_forecast or left_out or columns.files_differ or "optional" in keys:
         keys["features"] = features
         notes += [f"`{name}` is left out: {reason}." for name, reason in left_out.items()]
+    if any(reason.startswith(IDENTIFYING_PREFIX) for reason in left_out.values()):
+        notes.append(
+            "If such a column has only kinds, which all nodes may know, add it to `features`, and "
+            "list it in `categories`."
+        )
+    if words := [name for name in features if name in columns.categorical_columns]:
+        names = join_names([f"`{name}`" for name in words])
+        notes.append(
+            f"All nodes learn the words in {names}. Leave a column out of `features` if its words "
+            "are personal."
+        )
     return keys
 
 

@@ -76,6 +76,8 @@ _ANSWERS = {
     "unknown",
     "present",
     "absent",
+    "full time",
+    "part time",
 }
 
 

@@ -293,6 +293,18 @@ def test_an_identifier_is_neither_input_nor_label(init, tmp_path, name, form, ro
     assert f"# `series` keeps the rows with the same `{name}`" in topology.read_text()
 
 
+def test_init_says_whose_words_all_nodes_learn_and_how_to_keep_a_column(init, tmp_path):
+    columns = {
+        "login": lambda i: ("jsmith", "akumar", "lwong")[i % 3],
+        "person": lambda i: ("Adult Male", "Adult Female")[i // 2 % 2],
+        "label": lambda i: "pq"[i % 2],
+    }
+    init({"rows.csv": make_table(**columns)})
+    (topology,) = tmp_path.rglob("topology.yaml")
+    assert "All nodes learn the words in `login`." in topology.read_text()
+    assert "If such a column has only kinds" in topology.read_text()
+
+
 @pytest.mark.parametrize(
     ("name", "codes", "is_input"), [("Proband", 20, False), ("zone", 6, True), ("type", 20, True)]
 )

@@ -314,6 +314,7 @@ FAILURES = ["No Failure", "Power Failure", "Tool Wear", "Inner Race", "Outer Rac
         ("mobile phone", ["3G", "4G", "5G", "iPhone 12"], False),
         ("name", ["Temperature", "Humidity", "Pressure", "Light", "Noise"], False),
         ("name", ["Temperature"], False),
+        ("employee", ["Full Time", "Part Time"], False),
         ("subject customer", ["Math", "Physics", "Art", "History", "Music"], False),
         ("customer operator", ["Small Business", "Home Office"], False),
         ("address", ["0x76", "0x77", "192.168.0.17"], False),
