@@ -34,9 +34,9 @@ COUNTED_ONCE_REMEDY = (
     "give the fast devices more of them instead."
 )
 
-SHORT_RUN_REMEDY = (
-    "A late ballot gets its full weight only in longer runs and rounds, so raise algorithm.rounds "
-    "or algorithm.edge_steps; with SGD, the fast devices must also have most of the data."
+PARTLY_WEIGHTED_REMEDY = (
+    "For its full weight, a slow device needs two ballots in a round: raise algorithm.edge_steps. "
+    "ef-lion also needs a run of a few hundred steps, and SGD needs most data on the fast devices."
 )
 
 
@@ -147,7 +147,10 @@ def describe_unheard_data(
     counted = max(shares[name].heard_share for name in names)
     data = sum(shares[name].data_share or 0.0 for name in names)
     size = f", with {min(data, 1):.0%} of the data," if data else ""
-    steps = f"in {'only' if len(names) == 1 else 'at most'} {counted:.0%} of the steps"
+    is_weighted = any(share.made_up_share for share in shares.values())
+    # A weighted ballot counts in one step, but for several.
+    steps = f"{'for' if is_weighted else 'in'} {'only' if len(names) == 1 else 'at most'}"
+    steps += f" {counted:.0%} of the steps"
     ballots = f"{'its' if len(names) == 1 else 'their'} ballots counted"
     ballots = f"{ballots} {steps}" if counted else f"none of {ballots}"
     remedy = describe_waiting_remedy(config)
@@ -155,8 +158,7 @@ def describe_unheard_data(
         remedy += " If a node was off, train again while it is on."
     is_only_late = any(shares[name].ballots and not missed.get(name) for name in names)
     if config.quorum.counts_late_ballots and is_only_late:
-        is_weighted = any(share.made_up_share for share in shares.values())
-        remedy = f"{SHORT_RUN_REMEDY if is_weighted else COUNTED_ONCE_REMEDY} {remedy}"
+        remedy = f"{PARTLY_WEIGHTED_REMEDY if is_weighted else COUNTED_ONCE_REMEDY} {remedy}"
     problem = f"{join_names(names)}{size} {LITTLE_SAY}: {ballots}."
     return f"{problem} {remedy}"
 

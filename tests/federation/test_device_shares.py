@@ -99,7 +99,7 @@ def test_late_ballots_count_in_the_shares_and_the_warnings_remedy_works(tmp_path
     assert result.device_shares["a"].ballots == 8 * ROUNDS
     assert 2 * ROUNDS <= result.device_shares["d"].ballots <= 3 * ROUNDS
     (warning,) = list_share_warnings(result)
-    assert "raise algorithm.rounds" in warning
+    assert "a run of a few hundred steps" in warning
     assert not list_share_warnings(
         run(tmp_path / "longer", *sets, "quorum.late=count", "algorithm.rounds=30")
     )
