@@ -58,6 +58,7 @@ QUICK_CASES = [make_plain_case(parse_choices(text)) for text in QUICK_CHOICES]
 
 ALLOW_WARNINGS_OF_FEATURES = allow_warnings(
     ABSENT_NODES,  # with `mobility`, an edge may have no device
+    "had little say",  # late ballots, with a majority vote or in a short run
     NO_TIME_COLUMN,  # `missing` in a table without times
     UNCOVERED_CLASS,  # a device may hold out none of its few recordings of a class
     UNUSUAL_PRIVATE_DATA,  # with `privacy`, in place of a remark on missing values
