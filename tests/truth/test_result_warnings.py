@@ -78,8 +78,8 @@ def test_an_ordinary_run_has_no_warning_and_a_report_escapes_one():
 def load_loaders(name):
     """Return DataLoaders of samples that are the same at a and b, and far larger at d."""
     generator = torch.Generator().manual_seed(max(ord(name), ord("b")))
-    inputs = (5 + torch.randn(40, 2, generator=generator)) * (1000 if name == "d" else 1)
-    samples = TensorDataset(inputs, torch.arange(40) % 2)
+    inputs = (5 + torch.randn(100, 2, generator=generator)) * (1000 if name == "d" else 1)
+    samples = TensorDataset(inputs, torch.arange(100) % 2)
     train = DataLoader(samples, 64, num_workers=1, drop_last=name != "a")
     return hierfl.Data(train, DataLoader(samples, 8, shuffle=True), raw=True)
 
