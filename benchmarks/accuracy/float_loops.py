@@ -12,7 +12,7 @@ from dataclasses import replace
 import torch
 from torch import nn
 
-from hierfl.algorithms.ef_lion import BETA_1, BETA_2, DRIFT_CORRECTION_DAMPING
+from hierfl.algorithms.ef_lion import DRIFT_CORRECTION_DAMPING, EFLion
 from hierfl.config import Config
 from hierfl.learning.training.evaluation import evaluate_model
 from hierfl.learning.training.node_data import (
@@ -119,8 +119,8 @@ def train_tree_lion(problem: PlainProblem) -> None:
     def compute_step(edge: int, gradient: torch.Tensor) -> torch.Tensor:
         means[edge].add_(gradient, alpha=1 / steps)
         gradient += corrections[edge]
-        direction: torch.Tensor = momenta[edge].lerp(gradient, 1 - float(BETA_1)).sign_()
-        momenta[edge].lerp_(gradient, 1 - float(BETA_2))
+        direction: torch.Tensor = momenta[edge].lerp(gradient, 1 - float(EFLion.beta_1)).sign_()
+        momenta[edge].lerp_(gradient, 1 - float(EFLion.beta_2))
         return direction
 
     for lr in problem.iter_rates():

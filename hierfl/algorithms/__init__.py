@@ -9,6 +9,7 @@ from hierfl.algorithms.dc_hier_signsgd import DCHierSignSGD
 from hierfl.algorithms.distributed_lion import DistributedLion, DistributedLionMean
 from hierfl.algorithms.ef_fedavg import EFFedAvg
 from hierfl.algorithms.ef_lion import EFLion
+from hierfl.algorithms.ef_muon import EFMuon
 from hierfl.algorithms.ef_signsgd import EFSignSGD
 from hierfl.algorithms.hier_fedavg import HierFedAvg
 from hierfl.algorithms.hier_qsgd import HierQSGD
@@ -27,6 +28,7 @@ BUILT_IN_ALGORITHMS: dict[str, type[Algorithm]] = {
     "hier-signsgd": HierSignSGD,
     "dc-hier-signsgd": DCHierSignSGD,
     "hier-sgd": HierSGD,
+    "ef-muon": EFMuon,
     "ef-lion": EFLion,
     "ef-signsgd": EFSignSGD,
     "tally-corrected": TallyCorrected,

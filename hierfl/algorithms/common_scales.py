@@ -1,8 +1,8 @@
 """Error feedback for edges that get only the sum of their devices' ballots.
 
 Scaled signs cannot be added if each device has its own scales. With `secure-sum`, the scales S are
-common to a cluster, and ballots are small integers. In a step, with the residual e of `ef-lion`,
-`ef-signsgd` or `ef-fedavg`, to which a device adds as usual, but K n_k / n_q times as much:
+common to a cluster, and ballots are small integers. In a step, with the residual e of an `ef-`
+algorithm, to which a device adds as usual, but K n_k / n_q times as much:
 
     device k:   ballot q = round(e L / 4 S), limited to [-L, L];   e <- e - (4 S / L) q
     edge:       the mean of the ballots is (4 S / L) sum_k q / K
@@ -24,6 +24,7 @@ import numpy as np
 from hierfl.algorithms.base import Algorithm, EdgeRound, PayloadLengths, Settings, State, Step
 from hierfl.algorithms.ef_fedavg import EFFedAvg, EFFedAvgRound
 from hierfl.algorithms.ef_lion import EFLion, EFLionRound
+from hierfl.algorithms.ef_muon import EFMuon
 from hierfl.algorithms.ef_signsgd import EFSignRound, EFSignSGD
 from hierfl.algorithms.opening import EmptyRoundOpening
 from hierfl.codecs.scales import RowColumnMeans
@@ -209,6 +210,12 @@ class _SummedEFFedAvgRound(CommonScalesEdgeRound, EFFedAvgRound):
     pass
 
 
+class SummedEFMuon(CommonScalesMixin, EFMuon):
+    """`ef-muon` for secure aggregation: devices send integers with cluster-wide scales."""
+
+    edge_round_class = _SummedEFLionRound
+
+
 class SummedEFLion(CommonScalesMixin, EFLion):
     """`ef-lion` for secure aggregation: devices send integers with cluster-wide scales."""
 
@@ -237,6 +244,7 @@ class SummedEFFedAvg(CommonScalesMixin, EFFedAvg):
 
 
 SECURE_SUM_VARIANTS: dict[type[Algorithm], type[Algorithm]] = {
+    EFMuon: SummedEFMuon,
     EFLion: SummedEFLion,
     EFSignSGD: SummedEFSignSGD,
     EFFedAvg: SummedEFFedAvg,

@@ -59,8 +59,6 @@ from hierfl.numerics import signs, tally
 from hierfl.numerics.accelerator import iter_cache_blocks, move_to_device_of
 from hierfl.numerics.layout import Layout
 
-BETA_1 = np.float32(0.9)
-BETA_2 = np.float32(0.95)
 DRIFT_CORRECTION_DAMPING = np.float32(20)
 
 MAX_EXPANDED_SCALES = 1 << 22
@@ -97,6 +95,10 @@ class EFLion(Algorithm):
         "aggregation": DEFAULT_AGGREGATION,
         "correction_bits": 4,
     }
+    beta_1: ClassVar[np.float32] = np.float32(0.9)
+    """The momentum's share in a step's direction."""
+    beta_2: ClassVar[np.float32] = np.float32(0.95)
+    """The share of the momentum that stays after a step."""
 
     def __init__(self, layout: Layout, settings: Settings) -> None:
         super().__init__(layout, settings)
@@ -126,17 +128,26 @@ class EFLion(Algorithm):
         for block in iter_cache_blocks(residual):
             part = residual[block]
             part += gradient[block] if weight == 1 else weight * gradient[block]
-        scales_payload = b""
-        if at.step == at.first_step:
-            scales_payload = self.scales_codec.encode(abs(residual))
-            state["scales"] = move_to_device_of(residual, self.scales_codec.decode(scales_payload))
+        scales_payload, scales = self.choose_scales(state, at)
         bits = at.signs(residual)
         for block in iter_cache_blocks(residual):
             sent = move_to_device_of(residual, signs.unpack_block(bits, block))
-            sent *= state["scales"][block]
+            sent *= scales[block]
             part = residual[block]
             part -= sent
         return scales_payload + bits.tobytes()
+
+    def choose_scales(self, state: State, at: Step) -> tuple[bytes, np.ndarray]:
+        """Return the payload of a ballot's scales if they are new, and the scales, float32[d]."""
+        if at.step != at.first_step:
+            return b"", state["scales"]
+        payload, state["scales"] = self.compute_scales(state["residual"])
+        return payload, state["scales"]
+
+    def compute_scales(self, residual: np.ndarray) -> tuple[bytes, np.ndarray]:
+        """Return the payload of a residual's scales, and the scales that the edge decodes."""
+        payload = self.scales_codec.encode(abs(residual))
+        return payload, move_to_device_of(residual, self.scales_codec.decode(payload))
 
     def apply(self, weights: np.ndarray, decision: bytes, at: Step) -> None:
         """Move every weight by lr against its sign in the edge's decision (a Lion step)."""
@@ -153,6 +164,9 @@ class EFLion(Algorithm):
     def edge_round(self, state: State, examples: Sequence[int]) -> EdgeRound:
         """Start a round at an edge, which collects scaled signs and takes Lion steps."""
         return EFLionRound(self, state, examples)
+
+    def shape_direction(self, direction: np.ndarray) -> None:
+        """Change a step's direction, float32[d], before its signs are taken; Lion does not."""
 
     def observe(self, state: State, change: np.ndarray) -> None:
         """Record the direction of the global model's change, for the `trust` aggregation."""
@@ -324,6 +338,7 @@ class EFLionRound(TallyRound):
         mean = self.combine(at)
         steps = max(self._algorithm.settings.steps, at.step)  # with `round_time` there may be more
         gain = compute_correction_gain(steps, at.lr)
+        beta_1, beta_2 = self._algorithm.beta_1, self._algorithm.beta_2
         # In place where possible, since all devices wait for this loop.
         for block in iter_cache_blocks(mean):
             part = mean[block]
@@ -332,11 +347,12 @@ class EFLionRound(TallyRound):
             corrected *= gain
             corrected += part
             momentum = state["momentum"][block]
-            direction = np.multiply(BETA_1, momentum, out=part)
-            direction += (1 - BETA_1) * corrected
-            momentum *= BETA_2
-            corrected *= 1 - BETA_2
+            direction = np.multiply(beta_1, momentum, out=part)
+            direction += (1 - beta_1) * corrected
+            momentum *= beta_2
+            corrected *= 1 - beta_2
             momentum += corrected
+        self._algorithm.shape_direction(mean)
         bits = at.signs(mean)
         self._tally.add(bits)
         return bits.tobytes()

@@ -74,8 +74,8 @@ def test_steps_have_the_bits_of_the_formulas(seed, counts_late_ballots, monkeypa
             missed[[*ballots]] = 0
         mean = compute_plain_mean(scales, ballots, at.ballot_weights, method)
         corrected = mean + correction
-        direction = ef_lion.BETA_1 * momentum + (1 - ef_lion.BETA_1) * corrected
-        momentum = ef_lion.BETA_2 * momentum + (1 - ef_lion.BETA_2) * corrected
+        direction = algorithm.beta_1 * momentum + (1 - algorithm.beta_1) * corrected
+        momentum = algorithm.beta_2 * momentum + (1 - algorithm.beta_2) * corrected
         assert edge_round.decide(at) == np.packbits(direction < 0, bitorder="little").tobytes()
         assert state["momentum"].tobytes() == momentum.tobytes()
 

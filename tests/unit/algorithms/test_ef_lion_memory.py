@@ -56,8 +56,8 @@ def test_steps_over_several_blocks_have_the_bits_of_the_formulas():
         sent = np.where(residual < 0, -device["scales"], device["scales"])
         residual -= sent
         corrected = sent + correction
-        direction = ef_lion.BETA_1 * momentum + (1 - ef_lion.BETA_1) * corrected
-        momentum = ef_lion.BETA_2 * momentum + (1 - ef_lion.BETA_2) * corrected
+        direction = algorithm.beta_1 * momentum + (1 - algorithm.beta_1) * corrected
+        momentum = algorithm.beta_2 * momentum + (1 - algorithm.beta_2) * corrected
         assert device["residual"].tobytes() == residual.tobytes()
         assert edge["momentum"].tobytes() == momentum.tobytes()
         assert decision == np.packbits(direction < 0, bitorder="little").tobytes()
