@@ -98,13 +98,14 @@ def describe_slowest_device(nodes: Mapping[str, NodeCostMetrics]) -> str:
         text += f", the others in {format_latency(median(times.values()))} (median)"
     if "gradient_s" not in cost:
         return f"{text}. It has not reported why."
-    cause, advice = SLOWNESS_CAUSES[_find_slowness_cause(cost)]
-    text += (
-        f". It computes for {format_latency(cost['gradient_s'])} in a step, and waits for {cause}."
-    )
+    text += f". It computes for {format_latency(cost['gradient_s'])} in a step"
+    cause = _find_slowness_cause(cost)
+    awaited, advice = SLOWNESS_CAUSES[cause]
     if times and not stands_out:
+        if cause == "link":  # the rest of a response time also holds any wait for a CPU
+            return f"{text}. No device stands out."
         advice += ", for all devices: the others are hardly faster"
-    return f"{text} What would help: {advice}."
+    return f"{text}, and waits for {awaited}. What would help: {advice}."
 
 
 def _find_slowness_cause(cost: NodeCostMetrics) -> str:

@@ -20,6 +20,12 @@ FURTHER_STRAGGLER_RATIO = 2.0
 The ratio is larger than `STRAGGLER_RATIO`, because some of many devices always exceed that ratio.
 """
 
+SLOW_LINK_RATIO = 2.0
+"""A link is slow if, in most rounds, it takes more than this multiple of the others' median.
+
+Transfer is the rest of a response time, so it also holds any wait for a CPU and varies widely.
+"""
+
 MAX_STRAGGLERS = 3
 """The maximum number of devices that are named."""
 
@@ -115,14 +121,16 @@ def _describe_slow_device(
     usual = others if stands_out else []
     conditions = _list_own_conditions(device, usual, costs)
     cause = _find_cause(device, usual, conditions)
+    if cause == "link" and others and not _has_slow_link(device.name, rounds):
+        cause = ""
     text = _introduce_device(device.name, cause, is_slowest, stands_out)
     text += f": {_describe_times(device)}{_describe_others(device, others)}."
     if is_slowest and stands_out and len(rounds) > 1:
         count = _count_slowest_rounds(device.name, rounds)
         text += f" It is the slowest in {count:,} of {format_count(len(rounds), 'round')}."
-    if not cause:
+    if device.has_only_response_time:
         text += " It does not report how much of that time it computes."
-    elif stands_out or not stragglers:
+    elif cause and (stands_out or not stragglers):
         text += _describe_remedy(cause, conditions, config)
     return text
 
@@ -143,6 +151,19 @@ def _introduce_device(name: str, cause: str, is_slowest: bool, stands_out: bool)
 def _count_slowest_rounds(name: str, rounds: Sequence[RoundTimes]) -> int:
     """Return the number of rounds in which the named device was the slowest device."""
     return [device.name for times in rounds for device in times.list_devices()[:1]].count(name)
+
+
+def _has_slow_link(name: str, rounds: Sequence[RoundTimes]) -> bool:
+    """Return whether the named device's link is slower than the others; see `SLOW_LINK_RATIO`."""
+    is_slow = []
+    for times in rounds:
+        devices = times.list_devices()
+        others = [device for device in devices if device.name != name]
+        for device in devices:
+            if device.name == name:
+                _, usual_s = _compute_usual_times(_list_comparable(device, others))
+                is_slow.append(device.transfer_s > SLOW_LINK_RATIO * usual_s)
+    return 2 * sum(is_slow) > len(is_slow)
 
 
 def _describe_shared_process(

@@ -46,6 +46,11 @@ def test_brief_heat_is_no_cause_and_equally_fast_devices_are_reported_as_such() 
     assert "waits for its gradient" in text and "hardly faster" in text and "quorum" not in text
 
 
+def test_no_link_is_blamed_if_all_devices_answer_alike() -> None:
+    text = section({"nodes": dict.fromkeys("abc", {"answer_s": 0.1, "gradient_s": 0.01})})
+    assert "No device stands out" in text and "link" not in text
+
+
 def test_columns_that_no_node_has_are_left_out() -> None:
     text = section({"nodes": {"a": FAST, "b": {"cpu": 0.5}}})
     assert re.findall("<th>(.*?)</th>", text) == ["node", "answers in", "computes", "CPU"]

@@ -75,6 +75,24 @@ def test_equally_fast_devices_have_no_straggler(tmp_path: Path) -> None:
     assert "No device stands out. The slowest device is b" in html and "lane slow" not in html
 
 
+def test_no_link_is_blamed_if_all_devices_transfer_alike(tmp_path: Path) -> None:
+    html = render(tmp_path, make_rows({"a": (0.06, 0.09), "b": (0.05, 0.11), "c": (0.06, 0.09)}))
+    assert "No device stands out" in html
+    assert "faster link" not in html and "its link" not in html
+
+
+@pytest.mark.parametrize(("slow_devices", "is_blamed"), [("abcab", False), ("abbbc", True)])
+def test_a_link_is_blamed_only_if_it_is_slow_in_most_rounds(
+    tmp_path: Path, slow_devices: str, is_blamed: bool
+) -> None:
+    rows = []
+    for number, name in enumerate(slow_devices, 1):
+        rows += make_rows(dict.fromkeys("abc", FAST) | {name: (0.1, 0.5)}, number)
+    html = render(tmp_path, rows)
+    assert "The slowest device is" in html
+    assert ("because of its link" in html) == ("faster link" in html) == is_blamed
+
+
 def test_an_edge_with_a_slow_link_is_named(tmp_path: Path) -> None:
     rows = make_rows({"a": FAST, "b": FAST, "c": FAST})
     rows[1] = replace(rows[1], transfer_s=0.8, wait_s=0.19)
