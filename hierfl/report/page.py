@@ -34,6 +34,7 @@ from hierfl.report.sections import (
     render_traffic_table,
 )
 from hierfl.report.timeline import TIMELINE_CSS, render_timeline
+from hierfl.runs.failure import read_failure
 from hierfl.runs.node_table import NodeTable, read_node_table
 from hierfl.runs.partial_metrics import describe_partial_curves
 from hierfl.runs.results import RunResult
@@ -157,6 +158,7 @@ def _render_runs(runs: Sequence[RunResult], below_main_chart: str = "") -> str:
     }
     body = _render_subtitle(runs)
     body += f'<p class="result">{escape(describe_result(runs))}</p>'
+    body += "".join(map(_render_failure, runs))
     body += _render_warnings(runs, tables) + render_main_chart(runs)
     body += "".join(f"<p>{escape(note)}</p>" for note in describe_partial_curves(runs))
     body += below_main_chart
@@ -230,6 +232,13 @@ def _render_subtitle(runs: Sequence[RunResult]) -> str:
     )
     words = (run.config.algorithm.name, *run.config.tree.shape, state)
     return f'<p class="sub">{escape(", ".join(words))}</p>'
+
+
+def _render_failure(run: RunResult) -> str:
+    """Render the error that has ended an unfinished run; "" if there is none."""
+    if run.summary or not (cause := read_failure(run.folder)):
+        return ""
+    return f'<pre class="warn">{escape(f"{run.label} has failed: {cause}")}</pre>'
 
 
 def _render_warnings(runs: Sequence[RunResult], tables: Mapping[Path, NodeTable]) -> str:
