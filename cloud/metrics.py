@@ -10,6 +10,7 @@ from typing import Any
 from hierfl.errors import RunFailed
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.coverage import describe_coverage_gap
+from hierfl.runs.device_shares import DeviceShare
 from hierfl.runs.metric_keys import (
     LINE_KEYS,
     METRICS_KEY,
@@ -77,6 +78,7 @@ class RoundMetrics:
         strategy_metrics: what `cloud.strategy` has returned, by name; None if nothing.
         optimizer_votes: the votes so far; see `Summary`.
         plain_bytes: the payload so far of the app as it is; see `Summary`.
+        device_shares: with a quorum below 1, each device's share so far; not in the file.
     """
 
     round: int
@@ -104,6 +106,7 @@ class RoundMetrics:
     strategy_metrics: Mapping[str, Any] | None = None
     optimizer_votes: Mapping[str, float] | None = None
     plain_bytes: ByLink | None = None
+    device_shares: Mapping[str, DeviceShare] | None = None
 
     @property
     def coverage_gap(self) -> str:
@@ -120,7 +123,8 @@ class RoundMetrics:
 
         The model's metrics are under `metrics`, and also at the top level unless the name is taken.
         """
-        return _flatten_to_json(asdict(replace(self, missed_rounds=None)), LINE_KEYS)
+        stored = replace(self, missed_rounds=None, device_shares=None)
+        return _flatten_to_json(asdict(stored), LINE_KEYS)
 
 
 @dataclass(frozen=True)

@@ -165,16 +165,17 @@ class RunWriter:
         self._started_at = self._clock() - self._earlier_wall_s
         self._view.handle(TrainingStarted(self._forecast, self._earlier_wall_s))
 
-    def record_round(
-        self, result: RoundResult, missed_rounds: Mapping[str, int] | None = None
-    ) -> None:
+    def record_round(self, result: RoundResult, state: ParentState) -> None:
         """Store a round's training result until `write_round_metrics` gets its evaluation.
 
         Args:
             result: the result.
-            missed_rounds: see `ParentState`; it includes this round.
+            state: the cloud's state after this round.
         """
-        missed = drop_unused_names(self._tree, missed_rounds or {}, result.round)
+        missed = drop_unused_names(self._tree, state.missed_rounds, result.round)
+        shares = compute_device_shares(
+            self._config, state.turnout, state.device_samples, state.missed_rounds
+        )
         total_mean_steps = self._steps + result.mean_steps
         self._steps = total_mean_steps if result.steps else self._config.steps_after(result.round)
         self._unevaluated_rounds[result.round] = RoundMetrics(
@@ -193,6 +194,7 @@ class RunWriter:
             strategy_metrics=result.strategy_metrics or None,
             absent=[name for name in result.absent if name in missed] or None,
             missed_rounds=missed or None,
+            device_shares=shares or None,
             wire=read_interface_counters(),
             node_costs=self._collect_node_costs() or None,
             network_bytes=self._count_network_bytes(result.traffic),

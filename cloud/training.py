@@ -206,7 +206,7 @@ class CloudTraining:
             self._evaluator.start_evaluation(0, self._state)
         for state in self._iter_unevaluated_states():
             assert state.last_result is not None
-            self._run_writer.record_round(state.last_result, state.missed_rounds)
+            self._run_writer.record_round(state.last_result, state)
             self._evaluator.start_evaluation(state.last_result.round, state)
 
     def _find_first_needed_round(self) -> int:
@@ -248,7 +248,7 @@ class CloudTraining:
 
     def _on_round_trained(self, result: RoundResult) -> None:
         """Handle the end of a round."""
-        self._run_writer.record_round(result, self._state.missed_rounds)
+        self._run_writer.record_round(result, self._state)
         self._evaluator.start_evaluation(result.round, self._state)
 
     def _on_evaluation(self, evaluation: ModelEvaluation) -> None:

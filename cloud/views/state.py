@@ -97,6 +97,7 @@ class NodeViewState:
             process.
         problem: a further state that the parent reports; see `hierfl.telemetry.presence`.
         has_joined: whether the node has ever been connected.
+        has_failed: whether the node's process has died, and its launcher does not restart it.
         connected_children: the number of connected children; None before the node's first report.
         too_few_since: since when fewer than `min_children` are connected, in seconds since 1970.
         last_step: the last step that the node has reported.
@@ -117,6 +118,7 @@ class NodeViewState:
     link: ChildPresence | None = None
     problem: ChildPresence | None = None
     has_joined: bool = False
+    has_failed: bool = False
     connected_children: int | None = None
     too_few_since: float | None = None
     last_step: StepDone | None = None
@@ -172,6 +174,7 @@ class RunState(View):
         last_evaluated: the metrics of the last round whose model was evaluated (`evaluate.every`).
         last_progress_s: the value of `seconds` at the last report of a step or a round.
         summary: the summary of a finished run.
+        failure: why the run has stopped before its end, in lines; "" if that is unknown.
         costs: the nodes' resource metrics and energy, timed by the property `seconds`.
         history: the lines of metrics.jsonl, `MAX_HISTORY_ROUNDS` at most.
         lines: the most recent lines of the event log.
@@ -197,6 +200,7 @@ class RunState(View):
         self.last_evaluated: RoundMetrics | None = None
         self.last_progress_s = 0.0
         self.summary: Summary | None = None
+        self.failure = ""
         self.costs = RunCosts(config.meter)
         self.history: list[Mapping[str, Any]] = []
         self.lines: deque[EventLine] = deque(maxlen=MAX_EVENT_LINES)
@@ -220,6 +224,8 @@ class RunState(View):
         self._views += [ErrorIsolatingView(view) for view in views]
 
     def handle(self, event: Event) -> None:
+        if isinstance(event, EdgePresence) and self._stopped_at is not None:
+            return  # a launcher's state would take the closing link for missing edges
         self.update(event)
         for view in self._views:
             view.handle(event)
@@ -227,6 +233,12 @@ class RunState(View):
     def report_problem(self, line: str) -> None:
         """Report to all views that an optional part of the run has failed; see `Problem`."""
         self.handle(Problem(line))
+
+    def record_death(self, names: Sequence[str], text: str, is_final: bool) -> None:
+        """Note how the process of some nodes has died; `is_final`: it is not started again."""
+        for name in names:
+            self.add_line(name, text, is_fault=True)
+            self.nodes[name].has_failed = is_final
 
     def close(self) -> None:
         """Note the end of a finished or failed run, and close the views."""

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from hierfl.cloud.views.base import View
 from hierfl.cloud.views.relay import receive_events
+from hierfl.cloud.views.state import RunState
 from hierfl.config import CLOUD, Config
 from hierfl.config.boards import list_boards, list_gateway_addresses
 from hierfl.config.conflicts import check_conflicts
@@ -73,7 +74,8 @@ def run_local(
         processes: starts the nodes; None: a new instance for this call.
         build: (role, name, `--set` arguments with the addresses) -> a node's arguments after
             `python -P`; the default is `build_node_command`.
-        view: receives the events, in another thread; None: events are ignored.
+        view: receives the events, in another thread; None: events are ignored. A `RunState` also
+            learns how processes have died.
         quiet: whether the cloud's standard output goes to its log, too.
         place: prepares another placement of the nodes, such as a testbed; None: this machine or
             job.
@@ -106,6 +108,10 @@ def run_local(
         is_adapting = config.adapt is not None and _read_model_time(out) != earlier_model_time
         return (is_adapting and CLOUD not in dead) or _can_continue_without(placed, dead)
 
+    def report_death(placed: Config, process: str, text: str, is_final: bool) -> None:
+        if isinstance(view, RunState):
+            view.record_death(list_process_nodes(placed, process), text, is_final)
+
     earlier_model_time = _read_model_time(out)  # a finished run can be extended
     write_job_marker(out)
     with slurm.requeue_at_time_limit():
@@ -123,6 +129,7 @@ def run_local(
                     check=placement.check,
                     can_go_on=partial(can_go_on, placement.config),
                     can_survive_kill=partial(_can_fail_over, placement.config),
+                    report_death=partial(report_death, placement.config),
                 )
                 supervisor.run([*build_commands(placement, events)])
                 return

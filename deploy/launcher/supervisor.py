@@ -83,6 +83,8 @@ class ProcessSupervisor:
         can_survive_kill: returns whether the run can go on without the named processes, given that
             the last process to die was killed or has crashed. An error that a node reports itself
             still ends the run.
+        report_death: receives the name of a process that has died, how it has ended, and whether
+            it stays dead.
     """
 
     def __init__(
@@ -94,7 +96,9 @@ class ProcessSupervisor:
         check: Callable[[], None] = lambda: None,
         can_go_on: Callable[[Collection[str]], bool] = lambda dead: False,
         can_survive_kill: Callable[[Collection[str]], bool] = lambda dead: False,
+        report_death: Callable[[str, str, bool], None] = lambda name, text, is_final: None,
     ) -> None:
+        self._report_death = report_death
         self._can_go_on = can_go_on
         self._can_survive_kill = can_survive_kill
         self._dead: dict[str, str] = {}  # the role by process name
@@ -109,7 +113,8 @@ class ProcessSupervisor:
     def run(self, commands: Sequence[ProcessSpec]) -> None:
         """Run `commands` until the cloud exits with code 0.
 
-        All nodes are stopped when this returns or raises, role by role in reverse order.
+        All nodes are stopped when this returns or raises: the cloud first, which would otherwise
+        record all others as missing, and then role by role in reverse order.
 
         Raises:
             HierflError: a node failed, with the end of its log.
@@ -119,7 +124,7 @@ class ProcessSupervisor:
                 self._processes.start(command)
             self._supervise()
         finally:
-            for role in reversed(dict.fromkeys(command.role for command in commands)):
+            for role in ("cloud", *reversed(dict.fromkeys(command.role for command in commands))):
                 left = self._processes.running
                 self._processes.stop(process for process in left if process.command.role == role)
 
@@ -169,11 +174,10 @@ class ProcessSupervisor:
         self._check()
         command = process.command
         self._dead[command.name] = command.role
-        assert process.exit_code is not None
         if process.exit_code != ParentFailed.exit_code:  # otherwise its parent is named
-            end = describe_exit_code(process.exit_code)
-            warning = f"{command.name} ended with {end}; going on without it (see {command.log})"
-            print(f"warning: {warning}", file=sys.stderr, flush=True)
+            text = f"{_describe_end(process)}; going on without it (see {command.log})"
+            print(f"warning: {command.name} {text}", file=sys.stderr, flush=True)
+            self._report_death(command.name, text, True)
 
     def _schedule_restart(self, process: ManagedProcess) -> None:
         command = process.command
@@ -183,15 +187,21 @@ class ProcessSupervisor:
             self._restart_delays.pop(command.name, None)
         delay = self._restart_delays.get(command.name, first_delay)
         self._restart_delays[command.name] = min(2 * delay, max_delay)
-        assert process.exit_code is not None
-        end = f"--- ended with {describe_exit_code(process.exit_code)}; restarts in {delay:g} s\n"
+        text = f"{_describe_end(process)}; restarts in {delay:g} s"
         with open_log(command.log) as log, suppress(OSError):  # a full disk does not stop the run
-            log.write(end.encode())
+            log.write(f"--- {text}\n".encode())
+        self._report_death(command.name, text, False)
         self._timers.enter(delay, 0, self._processes.start, (command,))
 
     def _fail_run(self, process: ManagedProcess) -> NoReturn:
         self._check()
+        self._report_death(process.command.name, _describe_end(process), True)
         raise make_exit_error(process)
+
+
+def _describe_end(process: ManagedProcess) -> str:
+    assert process.exit_code is not None
+    return f"ended with {describe_exit_code(process.exit_code)}"
 
 
 def compute_exit_grace_s(processes: int, cores: int) -> float:

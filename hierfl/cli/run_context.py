@@ -159,6 +159,7 @@ def open_run_state(
         stays: whether the page of the finished run follows at the same address.
     """
     from hierfl.cloud.views.state import RunState
+    from hierfl.runs.failure import describe_failure
 
     if config.app is not None:
         from hierfl.apps import app
@@ -169,7 +170,14 @@ def open_run_state(
             from hierfl.cloud.views.page.server import serve_page
 
             serve_page(state, folder, endpoint, controls, stays)
-        yield state
+        try:
+            yield state
+        except KeyboardInterrupt:
+            state.failure = "It was interrupted."
+            raise
+        except Exception as error:
+            state.failure = describe_failure(error)
+            raise
 
 
 def serve_pause_page(

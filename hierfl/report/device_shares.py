@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from hierfl.file_names import RunFiles
 from hierfl.report.sections import render_filled_columns
+from hierfl.runs.device_shares import DeviceShare
 from hierfl.runs.results import RunResult
 
 MAX_DEVICE_ROWS = 50
@@ -14,11 +15,17 @@ MAX_DEVICE_ROWS = 50
 
 def render_shares_section(runs: Sequence[RunResult]) -> str:
     """Render the HTML table of each device's data and counted ballots; "" if no run has any."""
+    if len(runs) == 1:
+        return render_shares_table([("", runs[0].device_shares)])
+    return render_shares_table([(f"{run.label}: ", run.device_shares) for run in runs])
+
+
+def render_shares_table(runs: Sequence[tuple[str, Mapping[str, DeviceShare]]]) -> str:
+    """Render the HTML table of shares; each run has a prefix for its devices, and their shares."""
     rows = []
     left_out = 0
-    for run in runs:
-        prefix = f"{run.label}: " if len(runs) > 1 else ""
-        shares = sorted(run.device_shares.items(), key=lambda entry: entry[1].heard_share)
+    for prefix, by_device in runs:
+        shares = sorted(by_device.items(), key=lambda entry: entry[1].heard_share)
         left_out += len(shares[MAX_DEVICE_ROWS:])
         for name, share in shares[:MAX_DEVICE_ROWS]:
             data = _format_share(share.data_share)

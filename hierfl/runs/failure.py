@@ -28,7 +28,7 @@ def record_failure(folder: Path) -> Iterator[None]:
             file.parent.mkdir(exist_ok=True)
             # The first cause stays: a launcher knows only that its cloud has ended.
             with file.open("x", encoding="utf-8", errors="backslashreplace") as stream:
-                stream.write(f"{_describe_error(error)}\n")
+                stream.write(f"{describe_failure(error)}\n")
         raise
 
 
@@ -44,7 +44,8 @@ def read_failure(folder: Path, name: str = RunFiles.FAILURE) -> str:
         return ""
 
 
-def _describe_error(error: Exception) -> str:
+def describe_failure(error: Exception) -> str:
+    """Return the lines of an error that has ended a run: what has happened, and what to do."""
     if isinstance(error, HierflError):
         return "\n".join(filter(None, [error.message, error.hint]))
     return hide_url_passwords(f"{type(error).__name__}: {error}")

@@ -57,6 +57,7 @@ def test_a_browser_sees_the_run_a_killed_device_and_a_killed_cloud(tmp_path: Pat
         assert payload == sum(metrics(out)[row - 1]["bytes"].values())
 
         os.kill(pid_of("west-1", out), signal.SIGKILL)
+        tab.wait_for("$('events').innerText.includes('west-1\\nended with signal SIGKILL;')")
         tab.wait_for("$('events').innerText.includes('west-1\\nis missing')")
         tab.wait_for("$('events').innerText.includes('west-1\\nis back')")
 

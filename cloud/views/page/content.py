@@ -88,7 +88,7 @@ def build_current_values(state: RunState) -> dict[str, Any]:
         "round": state.round
         if phase != "waiting"
         else int(_get_last_metrics_line(state).get("round") or 0),
-        "share": 1.0 if phase == "done" else state.progress_fraction,
+        "share": 1.0 if state.summary else state.progress_fraction,
         "seconds": state.run_seconds,
         "left": state.remaining_s if phase == "training" and not waits else None,
         "steps_per_s": _find_steps_per_s(state, edges),

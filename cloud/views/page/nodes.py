@@ -139,7 +139,9 @@ class NodeSerializer:
         known = node.state
         since = None
         state: str = busy_state if phase == "training" else phase
-        if phase in FINAL_PHASES:
+        if node.has_failed:
+            state = "failed"
+        elif phase in FINAL_PHASES:
             pass
         elif is_cut_off:
             state = "unknown"

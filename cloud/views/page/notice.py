@@ -8,11 +8,12 @@ from itertools import pairwise
 from statistics import median_low
 from typing import Literal
 
+from hierfl.cloud.metrics import Summary
 from hierfl.cloud.views.clusters import get_moved_devices
 from hierfl.cloud.views.state import NodeViewState, RunState
 from hierfl.cloud.views.summary import format_metrics
 from hierfl.config import CLOUD
-from hierfl.runs.adaptation_record import format_adaptation_lines
+from hierfl.quoting import escape_unprintable
 from hierfl.runs.coverage import describe_coverage_gap
 from hierfl.runs.metric_keys import get_line_metrics
 from hierfl.runs.status import ABSENT_STATES
@@ -47,12 +48,15 @@ class PageNotice:
 
 def build_notice(state: RunState) -> PageNotice:
     """Return the notice for the current state of a run."""
+    result = _describe_result(state.summary) if state.summary else ""
     if state.phase == "done":
-        return _build_result_notice(state)
+        return PageNotice("result", f"Done: {result}")
     if state.phase == "stopped":
-        return PageNotice("stopped", "The run has stopped before its end")
+        cause = [*map(escape_unprintable, state.failure.splitlines())]
+        return PageNotice("stopped", "The run has stopped before its end", cause)
     if state.phase == "paused":
-        return PageNotice("waiting", "Waiting for the next run")
+        lines = [f"The last run: {result}"] if result else []
+        return PageNotice("waiting", "Waiting for the next run", lines)
     moved = get_moved_devices(state)
     names = [name for name in _iter_absent_names(state, state.nodes[CLOUD]) if name not in moved]
     absent = join_names(names, MAX_NAMES)
@@ -121,13 +125,9 @@ def _iter_absent_names(state: RunState, parent: NodeViewState) -> Iterator[str]:
         yield f"{format_count(lacking, f'more {kind}')} at {parent.name}"
 
 
-def _build_result_notice(state: RunState) -> PageNotice:
-    summary = state.summary
-    if summary is None:
-        return PageNotice("result", "Done")
+def _describe_result(summary: Summary) -> str:
     rounds = format_count(summary.rounds, "round")
     metrics = format_metrics(summary.figures) + describe_coverage_gap(summary.evaluated_on)
-    title = f"Done: {metrics} after {rounds}" if metrics else f"Done after {rounds}"
-    stopped = summary.stopped and f"stopped early: {summary.stopped}"
-    lines = (*format_adaptation_lines(summary.adaptation), summary.absences, stopped)
-    return PageNotice("result", title, [line for line in lines if line])
+    if not metrics:
+        return rounds
+    return f"{metrics} after {rounds}"

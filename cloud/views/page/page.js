@@ -20,7 +20,13 @@ const NOTICE_OF_LOST_CLOUD = {
   title: "The cloud does not answer",
   lines: ["This is the last known state. The page continues when the cloud is back."],
 };
-let run = null, rows = [], now = null, charts = {}, axis = "round", lost = false;
+const NOTICE_OF_OLD_ADDRESS = {
+  kind: "stopped",
+  title: "This tab needs the new address",
+  lines: ["Another run answers here, with another token. Open the address that hierfl has printed for it after “page:”."],
+};
+let run = null, rows = [], now = null, charts = {}, axis = "round";
+let lost = null;   // without a connection, the notice that says why
 
 // -- words ----------------------------------------------------------------------------------------
 
@@ -73,7 +79,7 @@ function addRound(row) {
 // -- the parts of the page ----------------------------------------------------------------------------
 
 function showWhole(whole) {
-  run = whole; rows = whole.history; now = whole.now; charts = {}; lost = false;
+  run = whole; rows = whole.history; now = whole.now; charts = {}; lost = null;
   document.title = run.name + " - hierfl";
   $("name").textContent = run.name;
   $("events").replaceChildren();
@@ -95,7 +101,6 @@ function showDone(summary) {
   $("hash").textContent = summary.model_sha256 ? "model SHA-256 " + summary.model_sha256 : "";
   const faults = Object.entries(summary.faults).filter(([, n]) => n).map(([kind, n]) => n + " " + kind);
   if (faults.length) $("hash").append(make("div", "dim", "survived: " + faults.join(", ")));
-  for (const [node, why] of Object.entries(summary.failures || {})) $("hash").append(make("div", "bad", node + " failed: " + why));
 }
 function showControls() {
   $("controls").hidden = !run.controls.length;
@@ -118,9 +123,9 @@ function showPhase() {
   const phase = lost ? "lost" : now.waits ? "waiting" : now.phase;
   $("phase").className = "pill " + phase;
   $("phase").textContent = lost ? "connection lost" : PHASES[phase];
-  document.body.classList.toggle("stale", lost);
+  document.body.classList.toggle("stale", Boolean(lost));
   document.body.classList.toggle("waits", now.waits);
-  showNotice(lost ? NOTICE_OF_LOST_CLOUD : now.notice);
+  showNotice(lost || now.notice);
 }
 function showNotice(notice) {
   const awaited = notice.kind === "waiting" ? now.awaited : [];
@@ -151,8 +156,21 @@ function showNow(news) {
   showLinks();
   showTree();
   showCosts();
+  showResult(now.result);
   $("vote-card").hidden = !now.votes.length;
   $("votes").replaceChildren(...now.votes.map(line => make("p", "", line)));
+}
+let shownResult = "";
+function showResult(result) {
+  if (shownResult === JSON.stringify(result)) return;   // a reader's selection stays
+  shownResult = JSON.stringify(result);
+  $("files").replaceChildren(...result.files.map(line => make("li", "", line)));
+  $("warning-card").hidden = !result.warnings.length;
+  $("warnings").replaceChildren(...result.warnings.map(line => make("li", "", line)));
+  $("summary-card").hidden = !result.text;
+  $("summary").textContent = result.text;
+  $("share-card").hidden = !result.shares;
+  $("shares").innerHTML = result.shares;   // the report's table, with all names escaped
 }
 function showCosts() {
   $("cost-card").hidden = !now.costs.length && !now.energy;
@@ -242,19 +260,22 @@ function connect() {
   const source = new EventSource("events" + (location.search || "?") + "&changes&charts");
   const on = (kind, act) => source.addEventListener(kind, event => act(JSON.parse(event.data)));
   on("whole", showWhole);
-  on("now", news => { lost = false; showNow(news); });
-  on("change", news => { lost = false; showNow(patched(now, news)); });
+  on("now", news => { lost = null; showNow(news); });
+  on("change", news => { lost = null; showNow(patched(now, news)); });
   on("round", row => { addRound(row); redraw(); });
   on("charts", news => { charts = news; showCharts(); });
   on("event", showEvent);
   on("done", showDone);
   const again = () => setTimeout(connect, 1000);
   on("bye", () => { source.close(); showCharts(); if (run.goes_on) again(); });
-  source.onerror = () => {
+  source.onerror = async () => {
+    const wasRefused = source.readyState === EventSource.CLOSED;   // a server has answered
     source.close();
     const isOver = now && ["done", "stopped", "paused"].includes(now.phase);
     if (isOver && !run.goes_on) return;
-    lost = !isOver;
+    // An EventSource does not tell the status of the answer.
+    const answer = wasRefused && await fetch(location.href, { method: "HEAD" }).catch(() => null);
+    lost = answer?.status === 403 ? NOTICE_OF_OLD_ADDRESS : isOver ? null : NOTICE_OF_LOST_CLOUD;
     if (run) showPhase(); else $("phase").textContent = "connection lost";
     again();  // the cloud may start again
   };

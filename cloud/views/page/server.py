@@ -12,7 +12,7 @@ import logging
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +38,7 @@ from hierfl.cloud.views.page import content
 from hierfl.cloud.views.page.document import load_page_html
 from hierfl.cloud.views.page.endpoint import HttpEndpoint, get_or_create_token
 from hierfl.cloud.views.page.finished import FinishedRunState
+from hierfl.cloud.views.page.result import ResultSerializer
 from hierfl.cloud.views.state import RunState, StateChange
 from hierfl.config import CLOUD, Config
 from hierfl.errors import HierflError
@@ -160,7 +161,7 @@ class LivePageServer(BackgroundHttpServer):
     ) -> None:
         self._controls = controls or {}
         self._stays = stays
-        is_finished = state.phase == "done"
+        is_finished = state.summary is not None
         self._downloads = {
             name: folder / name
             for name in DOWNLOAD_LABELS
@@ -171,6 +172,7 @@ class LivePageServer(BackgroundHttpServer):
         self._token = get_or_create_token(endpoint, home, always_required=bool(self._controls))
         self.url = endpoint.format_url(self._token)
         self._state = state
+        self._result = ResultSerializer(state, folder)
         state.resume(_read_history(folder))
         for line in format_run_history(home) if repeats else ():
             state.add_line(CLOUD, line)
@@ -183,10 +185,13 @@ class LivePageServer(BackgroundHttpServer):
 
     # -- in the page's thread --------------------------------------------------------------------
 
+    def _build_current_values(self) -> dict[str, Any]:
+        return {**content.build_current_values(self._state), "result": self._result.serialize()}
+
     def _get_current_values(self) -> dict[str, Any]:
         """Return the values that change with each step, cached for all browsers."""
         if time.monotonic() - self._values_computed_at > REFRESH_INTERVAL_S / 2:
-            self._current_values = content.build_current_values(self._state)
+            self._current_values = self._build_current_values()
             self._values_computed_at = time.monotonic()
         return self._current_values
 
@@ -222,7 +227,7 @@ class LivePageServer(BackgroundHttpServer):
         if not self._token or hmac.compare_digest(given.encode(), self._token.encode()):
             return None
         return PlainTextResponse(
-            "The token is missing or wrong: use the address that hierfl printed when it started.\n",
+            "The token is missing or wrong: use the address that hierfl printed for this run.\n",
             status_code=403,
             headers=SECURITY_HEADERS,
         )
@@ -284,6 +289,7 @@ class LivePageServer(BackgroundHttpServer):
                 links = [(DOWNLOAD_LABELS[name], name) for name in self._downloads]
                 full_state = content.build_full_state(state, lines, [*self._controls], links)
                 full_state["goes_on"] |= self._stays
+                full_state["now"]["result"] = self._result.serialize()
                 shown = full_state["now"]
                 yield _format_server_sent_event("whole", full_state)
             is_over = ("end", None) in (changes or ())
@@ -292,7 +298,7 @@ class LivePageServer(BackgroundHttpServer):
             for change in changes or ():
                 kind, data = content.convert_change_to_message(change)
                 if kind == "bye":
-                    yield _format_server_sent_event("now", content.build_current_values(state))
+                    yield _format_server_sent_event("now", self._build_current_values())
                 yield _format_server_sent_event(kind, data)
                 if kind == "bye":
                     return
@@ -346,7 +352,7 @@ def serve_page(
 def serve_page_between_runs(
     config: Config, endpoint: HttpEndpoint, last: Path, awaited: str
 ) -> Iterator[None]:
-    """Show the last run while all nodes wait for the next one.
+    """Show the last run, with its report and its model, while all nodes wait for the next one.
 
     Args:
         config: the configuration, with `repeat`.
@@ -355,6 +361,8 @@ def serve_page_between_runs(
         awaited: the next run, and when it begins.
     """
     state = RunState(config)
+    with suppress(HierflError):  # the last run may have stayed unfinished
+        state = FinishedRunState(config, last)
     state.pause(awaited)
     serve_page(state, last, endpoint.duplicate())
     with closing(state):

@@ -20,7 +20,7 @@ SUMMARY_FIELDS = {field.name for field in fields(Summary)}
 
 def test_all_own_keys_are_listed():
     assert (
-        LINE_FIELDS - {"figures", "missed_rounds"}
+        LINE_FIELDS - {"figures", "missed_rounds", "device_shares"}
         == metric_keys.LINE_KEYS | metric_keys.SHARED_LINE_KEYS
     )
     assert (

@@ -129,10 +129,8 @@ def test_with_min_devices_a_device_that_has_never_come_is_shown() -> None:
 
 
 def test_the_result_says_who_was_absent() -> None:
-    absences = "absent: west in 7 of 10 rounds"
-    summary = replace(finished().summary, missed_rounds={"west": 7}, absences=absences)
+    summary = replace(finished().summary, missed_rounds={"west": 7})
     now = start_training().show(RunFinished(summary))
-    assert now["notice"]["lines"] == [absences]
     assert [edge["missed_rounds"] for edge in now["edges"]] == [0, 7]
 
 

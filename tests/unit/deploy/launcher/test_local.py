@@ -93,7 +93,7 @@ def test_a_node_that_is_killed_ends_a_run_without_restarts(federation: Launch) -
 
 @pytest.mark.medium
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_run_stops_from_the_leaves_up(
+def test_an_interrupted_run_stops_the_cloud_and_then_from_the_leaves_up(
     federation: Launch, number: signal.Signals
 ) -> None:
     run = federation().up()
@@ -101,7 +101,7 @@ def test_an_interrupted_run_stops_from_the_leaves_up(
     status, _, stderr = run.end()
     assert (status, stderr) == (130, "")
     stopped = (run.out / "stopped").read_text().split()
-    assert stopped == ["device"] * 6 + ["edge"] * 2 + ["cloud"]
+    assert stopped == ["cloud"] + ["device"] * 6 + ["edge"] * 2
 
 
 @pytest.mark.medium

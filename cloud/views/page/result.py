@@ -1,0 +1,70 @@
+"""What the live page says about a run's result, from the records that the terminal uses."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from hierfl.cloud.views.state import RunState
+from hierfl.cloud.views.summary import format_summary_lines
+from hierfl.file_names import RunFiles
+from hierfl.report.device_shares import render_shares_table
+from hierfl.runs.device_shares import read_device_shares
+from hierfl.runs.result_warnings import WARNING_PREFIX, list_result_warnings
+
+
+class ResultSerializer:
+    """Returns what is known of a run's result as JSON data.
+
+    Args:
+        state: the state of the run.
+        folder: the run folder.
+    """
+
+    def __init__(self, state: RunState, folder: Path) -> None:
+        self._state = state
+        self._folder = folder.absolute()  # a browser has no working folder
+        self._final_values: dict[str, Any] | None = None
+
+    def serialize(self) -> dict[str, Any]:
+        """Return the `warnings` and the devices' `shares` so far.
+
+        A finished run also has the paths of its `files`, and the terminal's summary as `text`.
+        """
+        state = self._state
+        if state.summary is None:
+            shares = state.metrics.device_shares if state.metrics else None
+            return {
+                "warnings": list_result_warnings(self._folder, None),
+                "shares": render_shares_table([("", shares or {})]),
+                "files": [],
+                "text": "",
+            }
+        if self._final_values is None:
+            record = state.summary.to_json()
+            self._final_values = {
+                "warnings": list_result_warnings(self._folder, record),
+                "shares": render_shares_table([("", read_device_shares(record))]),
+                "files": self._list_files(),
+                "text": self._format_summary(),
+            }
+        return self._final_values
+
+    def _list_files(self) -> list[str]:
+        """Return lines with the paths of the report and the model, which outlive the server."""
+        labels = {
+            RunFiles.REPORT: "Report",
+            RunFiles.WEIGHTS: "Model",
+            RunFiles.APP_WEIGHTS: "Model",
+        }
+        files = {self._folder / name: label for name, label in labels.items()}
+        return [f"{label}: {file}" for file, label in files.items() if file.is_file()]
+
+    def _format_summary(self) -> str:
+        """Return the summary without its warnings; "" for an app, whose cards have its figures."""
+        state = self._state
+        if state.summary is None or state.config.app is not None:
+            return ""
+        lines = format_summary_lines(state.summary, self._folder, state.config)
+        others = [line for line in lines if not line.lstrip().startswith(WARNING_PREFIX)]
+        return "\n".join(others).strip()
