@@ -167,6 +167,12 @@ def plot(
     each: Annotated[
         bool, typer.Option("--each", help="Draw each run, with the name of its folder.")
     ] = False,
+    label: Annotated[
+        list[str],
+        typer.Option(
+            metavar="TEXT", help="A curve's name. Repeat it for each curve, in the runs' order."
+        ),
+    ] = [],  # noqa: B006
 ) -> None:
     """Plot one metric of several runs in one figure (needs the extra `plots`).
 
@@ -176,7 +182,7 @@ def plot(
     Example: hierfl plot runs/first runs/second --x bytes --y accuracy -o figure.pdf
     """
     from hierfl.report.plot import save_runs_plot
-    from hierfl.report.run_groups import label_seed_groups
+    from hierfl.report.run_groups import label_seed_groups, rename_curves
     from hierfl.runs.results import load_run_results
 
     results = load_run_results(runs)
@@ -184,7 +190,11 @@ def plot(
         for line in run.damaged:
             print(f"warning: {run.label}: {line}", file=sys.stderr)
     labelled = results if each else label_seed_groups(results)
-    save_runs_plot(labelled, x, y or results[0].main_metric, out, log_x=log_x, log_y=log_y)
+    renamed = rename_curves(labelled, label, "--label")
+    if label:  # a shell's pattern sorts the folders, so show which curve has got which label
+        for former, given in zip(dict.fromkeys(run.label for run in labelled), label, strict=True):
+            print(f"{given}: {former}")
+    save_runs_plot(renamed, x, y or results[0].main_metric, out, log_x=log_x, log_y=log_y)
     print(f"figure: {out}")
 
 

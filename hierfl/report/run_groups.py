@@ -5,10 +5,15 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import TypeVar
 
 from hierfl.config import Config
 from hierfl.config.dotted_keys import flatten_public_config
+from hierfl.errors import ConfigError
 from hierfl.runs.results import RunResult
+from hierfl.units import format_count, join_names
+
+RunT = TypeVar("RunT", bound=RunResult)
 
 _SEED_KEY = "seed"
 _PARENT_KEY = "/"
@@ -40,6 +45,31 @@ def label_seed_groups(runs: Sequence[RunResult]) -> list[RunResult]:
         for label, group in zip(labels, groups, strict=True)
         for run in group
     ]
+
+
+def rename_curves(runs: Sequence[RunT], labels: Sequence[str], option: str) -> list[RunT]:
+    """Return the runs with the user's labels; the runs of one curve share a label before and after.
+
+    Args:
+        runs: the runs.
+        labels: a label for each curve, in the order of the runs; empty: the labels stay.
+        option: the source of `labels`, for an error message.
+
+    Raises:
+        ConfigError: unless each curve gets a label of its own.
+    """
+    if not labels:
+        return [*runs]
+    curves = [*dict.fromkeys(run.label for run in runs)]
+    # Curves with equal labels would be averaged, and a curve without a label is drawn as dots.
+    if len(labels) != len(curves) or len({*labels} - {""}) != len(curves):
+        raise ConfigError(
+            option,
+            f"the figure has {format_count(len(curves), 'curve')}: {join_names(curves, 20)}",
+            "Give a different label for each curve, in this order.",
+        )
+    label_by_curve = dict(zip(curves, labels, strict=True))
+    return [replace(run, label=label_by_curve[run.label]) for run in runs]
 
 
 def label_settings(settings: Sequence[Mapping[str, str]]) -> list[str]:
