@@ -66,14 +66,21 @@ def compare(
     references: Annotated[
         bool, typer.Option("--references", help='Add the rows "each device alone" and "pooled".')
     ] = False,
+    time: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DURATION",
+            help="Give each algorithm the rounds that fit into this time, such as 5min.",
+        ),
+    ] = None,
     hosts: HostsOption = None,
     ask_sudo: AskSudoOption = False,
 ) -> None:
     """Compare algorithms on several partitions of the data and seeds; write a table and a plot.
 
-    Without --hosts, runs use runtime=memory. Finished runs in --out are not repeated.
+    Without --hosts or --time, runs use runtime=memory. Finished runs in --out are not repeated.
 
-    Example: hierfl compare --algorithms 'ef-lion,ef-fedavg{local_steps=30,edge_steps=1,rounds=20}'
+    Example: hierfl compare --algorithms 'ef-muon,ef-fedavg{local_steps=30,edge_steps=1,rounds=20}'
     """
     with _start_process_manager(hosts) as processes:  # the fork server imports torch meanwhile
         from hierfl.experiments.settings import hide_unparsed_secrets, split_list
@@ -98,6 +105,7 @@ def compare(
                 target,
                 references,
                 runner,
+                time,
             )
 
 
@@ -118,7 +126,7 @@ def tune(
     Runs are evaluated on a part of the training set (data.validation, by
     default a tenth), not on the test set.
 
-    Example: hierfl tune topology.yaml --algorithm ef-lion --grid algorithm.lr=0.001,0.002
+    Example: hierfl tune topology.yaml --algorithm ef-muon --grid algorithm.lr=0.001,0.002
     """
     with _start_process_manager(hosts) as processes:  # the fork server imports torch meanwhile
         from hierfl.experiments import search

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
-from itertools import product
+from functools import partial
+from itertools import chain, product
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from hierfl.config.features import RunMode
 from hierfl.deploy.ssh.trials.runner import HostRunner
 from hierfl.errors import ConfigError, DataError
 from hierfl.experiments.code_versions import exclude_other_code
+from hierfl.experiments.equal_time import TIME_KEY, parse_time, plan_timed_trials
 from hierfl.experiments.figure import PLOT_FILE, label_trial_run, write_experiment_plot
 from hierfl.experiments.reference_rows import add_reference_rows, train_missing_references
 from hierfl.experiments.settings import hide_variant_secrets, parse_variant, split_list
@@ -55,9 +57,10 @@ from hierfl.process import slurm
 from hierfl.process.manager import ProcessManager
 from hierfl.process.resources import count_usable_cores
 from hierfl.report.plot import plot_runs
+from hierfl.report.run_groups import rename_curves
 from hierfl.runs.folder import is_generated_config
 from hierfl.runs.metric_keys import get_final_columns
-from hierfl.units import format_bytes, format_metric
+from hierfl.units import format_bytes, format_count, format_metric
 
 BUILT_IN_SPLITS = ("iid", "dir", "inter")
 
@@ -108,15 +111,17 @@ class Comparison:
     def _main_metric(self) -> str:
         return next(run for runs in self.runs.values() for run in runs if run.summary).main_metric
 
-    def plot(self, x: str = "bytes", y: str | None = None) -> Any:
+    def plot(self, x: str = "bytes", y: str | None = None, labels: Sequence[str] = ()) -> Any:
         """Return a matplotlib Figure with one curve per algorithm.
 
-        Each curve is the mean over the seeds, with a band of one standard deviation.
+        Each curve is the mean over the seeds, with a band of one standard deviation. `labels`
+        replace the algorithms' names in the legend, in their order.
 
         Raises:
-            ConfigError: see `Run.plot`.
+            ConfigError: see `Run.plot`; also unless `labels` has a different text for each curve.
         """
-        return plot_runs(self._list_labelled_runs(), x, y or self._main_metric)
+        runs = rename_curves(self._list_labelled_runs(), labels, "labels")
+        return plot_runs(runs, x, y or self._main_metric)
 
     def _list_labelled_runs(self) -> list[Run]:
         named = ((name, run) for name, runs in self.runs.items() for run in runs)
@@ -160,6 +165,7 @@ def compare(
     target: float | str | None = None,
     references: bool = False,
     hosts: Path | str | None = None,
+    time: str | None = None,
 ) -> Comparison:
     """Run a federation with several algorithms and seeds, each run in its own process.
 
@@ -182,6 +188,8 @@ def compare(
             time and the bytes to reach it.
         references: whether the table in `out` gets the rows "each device alone" and "pooled".
         hosts: a hosts.yaml; the runs then take place on its machines, one at a time.
+        time: a duration, such as "5min"; each algorithm then gets the rounds that fit into it.
+            Without `speeds` in the topology, runs have a process per node and take turns.
 
     Raises:
         ConfigError: if a combination is invalid, or if the folder has runs of another topology.
@@ -202,9 +210,12 @@ def compare(
     algorithm_names = [
         str(a) if isinstance(a, str) else get_import_reference(a, "algorithms") for a in algorithms
     ]
-    trials = plan_trials(file, overrides, algorithm_names, partitions, named_seeds, folder)
     manager = ProcessManager() if runner is None else ProcessManager(imports=())
     with manager as processes, runner or nullcontext():
+        run_pilots = partial(_run_pilots, processes=processes, hosts=runner, progress=progress)
+        trials = _plan_comparison(
+            file, overrides, algorithm_names, partitions, named_seeds, folder, time, run_pilots
+        )
         _run_and_print_trials(
             trials,
             jobs or sum(slurm.list_cores_per_machine()) or count_usable_cores(),
@@ -283,6 +294,7 @@ def run_comparison(
     target: str | None = None,
     references: bool = False,
     hosts: HostRunner | None = None,
+    time: str | None = None,
 ) -> None:
     """Run `hierfl compare`: execute the unfinished trials, then write the table and the plot.
 
@@ -298,14 +310,18 @@ def run_comparison(
         target: the value of `--target`.
         references: the value of `--references`.
         hosts: the machines of `--hosts`.
+        time: the value of `--time`.
 
     Raises:
         HierflError: for any expected error.
     """
     target_value = parse_target(target)
     overrides = [*prepare_trial_place(out, hosts), *overrides]
-    trials = plan_trials(topology, overrides, algorithms, splits, seeds, out)
-    registry = TrialRegistry(out, topology, overrides)
+    run_pilots = partial(_run_pilots, processes=processes, hosts=hosts)
+    trials = _plan_comparison(topology, overrides, algorithms, splits, seeds, out, time, run_pilots)
+    # Runs that were given other times must not share a table.
+    given_time = [f"{TIME_KEY}={seconds}" for seconds in list_setting_values(trials, TIME_KEY)]
+    registry = TrialRegistry(out, topology, [*overrides, *given_time])
     with registry.lock_and_load():
         all_trials = registry.merge_registered_trials(trials)
         named = {
@@ -335,10 +351,47 @@ def _run_and_print_trials(
     prints_warnings: bool = True,
 ) -> None:
     """Run the unfinished trials, and print a progress line for each trial if `progress`."""
+    if TIME_KEY in trials[0].setting and not trials[0].config.is_simulated:
+        jobs = 1  # runs would slow each other down
     for position, trial, time_left in run_trials(trials, jobs, processes, hosts, prints_warnings):
         if progress:
             setting = "{algorithm}, {split}, seed {seed}".format_map(trial.setting)
             print(f"{position}  {setting}: {format_progress(trial)}{time_left}", flush=True)
+
+
+def _run_pilots(
+    pilots: Sequence[ExperimentTrial],
+    processes: ProcessManager,
+    hosts: HostRunner | None,
+    progress: bool = True,
+) -> None:
+    """Run the short trials that measure the algorithms' paces, one at a time."""
+    for position, pilot, _ in run_trials(pilots, 1, processes, hosts, prints_warnings=False):
+        if progress:
+            rounds = format_count(pilot.config.algorithm.rounds, "round")
+            print(f"{position}  pilot of {pilot.setting['algorithm']}, {rounds}", flush=True)
+
+
+def _plan_comparison(
+    topology: Path | None,
+    overrides: Sequence[str],
+    algorithms: Sequence[str],
+    splits: Sequence[str | Mapping[str, Any]] | None,
+    seeds: Sequence[str],
+    out: Path,
+    time: str | None,
+    run_pilots: Callable[[Sequence[ExperimentTrial]], None],
+) -> list[ExperimentTrial]:
+    """Return the trials of `plan_trials`; with a `time`, those of `plan_timed_trials`."""
+    seconds = parse_time(time, [*overrides, *chain(*map(parse_variant, algorithms))])
+    if seconds is None:
+        return plan_trials(topology, overrides, algorithms, splits, seeds, out)
+    if not load_config(topology, overrides).speeds:
+        # In memory, devices compute in turn and have no links, so the time would mean little.
+        overrides = ["runtime=process", *overrides]
+    plan = partial(plan_trials, topology, overrides, algorithms, splits, seeds)
+    names = [*hide_variant_secrets(algorithms).values()]
+    return plan_timed_trials(seconds, names, out, plan, run_pilots)
 
 
 def plan_trials(
@@ -348,6 +401,7 @@ def plan_trials(
     splits: Sequence[str | Mapping[str, Any]] | None,
     seeds: Sequence[str],
     out: Path,
+    changes: Mapping[str, Sequence[str]] | None = None,
 ) -> list[ExperimentTrial]:
     """Return a validated trial for each combination of algorithm, split and seed.
 
@@ -361,6 +415,7 @@ def plan_trials(
             means `TOPOLOGY_SPLIT`, and leaves the split out of the folder names.
         seeds: values of `seed`.
         out: the folder of the runs.
+        changes: further `KEY=VALUE` changes, by an algorithm's name without secrets.
 
     Raises:
         ConfigError: if a combination is not possible.
@@ -386,6 +441,7 @@ def plan_trials(
             [
                 *overrides,
                 *variant_overrides,
+                *(changes or {}).get(name, ()),
                 f"seed={seed}",
                 f"data.partition={json.dumps(partition)}",
             ],

@@ -7,11 +7,13 @@ own data only; for the second, one model trains on the data of all devices toget
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
+from hierfl.config import Config
 from hierfl.experiments.table import (
     SETTING_COLUMNS,
     ExperimentTable,
@@ -23,6 +25,7 @@ from hierfl.experiments.table import (
 )
 from hierfl.experiments.trials import ExperimentTrial, filter_trials, list_setting_values
 from hierfl.learning.adaptation.references import train_references
+from hierfl.numerics.layout import Layout
 from hierfl.preflight.adaptation import count_run_gradients
 from hierfl.process.replace_file import replace_file
 from hierfl.runs.folder import report_write_errors
@@ -85,9 +88,17 @@ def train_missing_references(trials: Sequence[ExperimentTrial], progress: bool =
             continue
         if progress:
             print("alone and pooled, {split}, seed {seed}".format_map(trial.setting), flush=True)
-        metrics = train_references(trial.config, count_run_gradients)
+        metrics = train_references(trial.config, partial(_count_gradients, trial.read_summary()))
         with report_write_errors(trial.folder):
             replace_file(trial.folder / REFERENCES_FILE, json.dumps(nan_to_none(metrics)).encode())
+
+
+def _count_gradients(summary: Mapping[str, Any], config: Config, layout: Layout) -> int:
+    """Return a device's gradients in a run; with `round_time`, only its summary has the steps."""
+    planned = count_run_gradients(config, layout)
+    if not (config.algorithm.round_time and summary):
+        return planned
+    return max(1, int(planned * summary["steps"] / config.steps_after(config.algorithm.rounds)))
 
 
 def summarize_reference(seeds: Sequence[ExperimentTrial], kind: str, column: str) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from typing import Any
 
 from hierfl.config import Config
 from hierfl.experiments.code_versions import describe_code_versions
+from hierfl.experiments.equal_time import TIME_KEY, describe_given_time
 from hierfl.experiments.limited_weights import describe_limited_weights
 from hierfl.experiments.partial_metrics import describe_partial_metrics
 from hierfl.experiments.rate_notes import describe_untuned_rates
@@ -231,11 +232,8 @@ def _build_algorithm_row(
         key: {split: summarize_final_metric(seeds, key) for split, seeds in trials_by_split.items()}
         for key in dict.fromkeys([default_metric, metric])
     }
-    settings = {
-        "lr": _find_max_learning_rate(trials[0]),
-        "rounds": trials[0].config.algorithm.rounds,
-    }
-    steps = trials[0].config.steps_after(1)
+    rounds, steps = _count_rounds_and_steps(trials)
+    settings = {"lr": _find_max_learning_rate(trials[0]), "rounds": rounds}
     sent = _compute_mean_traffic(trials, columns.is_timed)
     json_content: dict[str, Any] = {**settings, "round_steps": steps, **sent}
     json_content |= {get_metric_key(key): by_split for key, by_split in scores.items()}
@@ -267,7 +265,7 @@ def _build_algorithm_row(
     cells = [
         CodeCell(name),
         format_number(settings["lr"], 6),
-        f"{settings['rounds']} x {steps}",
+        f"{rounds} x {steps}" if rounds else "-",
         *(format_mean_and_std(score, metric) for score in scores[metric].values()),
         format_number(sent["bits_up"], 3),
         format_megabytes(sent["bytes"]),
@@ -276,6 +274,20 @@ def _build_algorithm_row(
         *target_cells,
     ]
     return _TableRow(json_content, records, cells)
+
+
+def _count_rounds_and_steps(trials: Sequence[ExperimentTrial]) -> tuple[int | None, int | None]:
+    """Return the rounds that a finished trial took, and an edge's steps in one, as rounded means.
+
+    The topology does not tell these with `round_time` or early stopping. Both are None if no trial
+    has finished.
+    """
+    summaries = [summary for trial in trials if (summary := trial.read_summary())]
+    if not summaries:
+        return None, None
+    rounds = fmean(summary["rounds"] for summary in summaries)
+    steps = fmean(summary["steps"] for summary in summaries)
+    return round(rounds), round(steps / rounds)
 
 
 def _compute_mean_traffic(
@@ -304,13 +316,15 @@ def _list_comparison_notes(
         splits_note = f"Splits: {splits_text}."
     seconds_notes = []
     if columns.is_timed:
-        seconds_notes.append(MEASURED_SECONDS_NOTE if columns.machines else SECONDS_NOTE)
+        is_simulated = trials[0].config.is_simulated
+        seconds_notes.append(SECONDS_NOTE if is_simulated else MEASURED_SECONDS_NOTE)
     return [
         splits_note,
-        "Rounds: number of rounds x steps per round.",
+        "Rounds: the rounds that were taken x the mean steps of an edge in a round.",
         "Bits up: payload from a device to its edge, per coordinate and step.",
         MEGABYTES_NOTE,
         *seconds_notes,
+        *describe_given_time(trials),
         *describe_untuned_rates(trials),
         *describe_partial_metrics(trials),
         *describe_limited_weights(trials),
@@ -467,7 +481,9 @@ def _build_sweep_header(columns: _SweepColumns) -> list[str]:
 
 
 def has_comparable_times(trials: Sequence[ExperimentTrial]) -> bool:
-    """Return whether times are simulated, or measured on hosts that ran one trial at a time."""
+    """Return whether times are simulated, or measured while no other trial ran."""
+    if TIME_KEY in trials[0].setting:
+        return True
     return is_on_hosts(trials) or all(trial.config.is_simulated for trial in trials)
 
 

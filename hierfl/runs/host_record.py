@@ -75,8 +75,8 @@ def find_pending_attempt(folder: Path) -> str:
 
 
 def list_trial_folders(experiment: Path) -> list[Path]:
-    """Return the run folders of a comparison, a sweep, or the stages of `hierfl tune`."""
-    patterns = (f"*/{RunFiles.CONFIG}", f"rounds-*/*/{RunFiles.CONFIG}")
+    """Return the run folders of a comparison, its pilots, a sweep, or `hierfl tune`."""
+    patterns = (f"{folder}/{RunFiles.CONFIG}" for folder in ("*", "pilots-*/*", "rounds-*/*"))
     return sorted(file.parent for file in chain(*map(experiment.glob, patterns)))
 
 

@@ -114,6 +114,19 @@ def test_a_comparison_and_an_apps_sweep_show_the_slow_link_and_the_slow_cpu(lab,
     check_nothing_is_left(lab)
 
 
+def test_a_comparison_by_time_gives_shorter_rounds_more_often(lab, tmp_path) -> None:
+    lab.limit_link("far", "100kbit")
+    write_topology(tmp_path / "tree.yaml", model="mlp", data=TINY_DATA)
+    algorithms = "ef-lion{edge_steps=2},ef-lion{edge_steps=10}"
+    choices = ["--algorithms", algorithms, "--splits", "iid", "--seeds", "1", "--time", "10s"]
+    done = lab.hierfl("compare", "tree.yaml", *choices, *HOSTS, "--out", "out", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    print(done.stdout)
+    short, long = json.loads((tmp_path / "out/table.json").read_text())["algorithms"].values()
+    assert short["rounds"] > long["rounds"]
+    check_nothing_is_left(lab)
+
+
 def test_an_apps_nodes_vote_across_machines(lab, tmp_path) -> None:
     shutil.copytree(ROOT / "examples/flower-app", tmp_path / "app")
     app = {"path": "app", "run_config": {"num-server-rounds": 2}, "vote": True}

@@ -30,6 +30,7 @@ def write_run(
     (folder / "config.yaml").write_text(config.to_yaml())
     (folder / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     summary = rows[-1] | {"model": "mlp", "parameters": 8, "edges": 1, "devices": 2}
+    summary["rounds"] = len(rows)
     (folder / "summary.json").write_text(json.dumps(summary))
     return folder
 

@@ -358,7 +358,7 @@ def test_a_run_that_diverges_does_not_end_the_comparison(hierfl: Run, tree: Path
     )
     assert (code, err) == (0, "")
     assert "1/2  hier-sgd{lr=1e30}, iid, seed 1: failed" in out
-    assert "| `hier-sgd{lr=1e30}` | 1e+30 | 2 x 3 | - | - | - |" in out
+    assert "| `hier-sgd{lr=1e30}` | 1e+30 | - | - | - | - |" in out
     assert "\nNo results for `hier-sgd_lr=1e30_-iid-1`: east: no device of east could vote" in out
     numbers = json.loads(Path("out/table.json").read_text())
     assert [*numbers["failed"]] == ["hier-sgd_lr=1e30_-iid-1"]
@@ -371,6 +371,7 @@ def ended(
     """Return a finished run of an algorithm."""
     sent = {"device_up": 4, "device_down": 2, "edge_up": 0, "edge_down": 0}
     end = {"bytes": sent, "model": "mlp", "steps": 1, "parameters": 8, "edges": 1, "devices": 2}
+    end["rounds"] = 1
     trial = ExperimentTrial(
         load_config(None, sets),
         folder / algorithm,
@@ -390,7 +391,7 @@ def test_the_metric_of_the_topology_is_in_the_table(tmp_path: Path) -> None:
     bad = ended(tmp_path, "bad", sets, accuracy=0.1, loss=None, recall=None)
     table = build_comparison_table([good, bad])
     text = table.write(tmp_path)
-    assert "Final recall on the test set" in text and "| `good` | - | 40 x 15 | 0.25 |" in text
+    assert "Final recall on the test set" in text and "| `good` | - | 1 x 1 | 0.25 |" in text
     assert "No results for `bad`: its recall is not finite" in text
     row = table.json_content["algorithms"]["good"]
     assert (row["accuracy"]["iid"]["mean"], row["recall"]["iid"]["mean"]) == (0.5, 0.25)
