@@ -319,9 +319,7 @@ def run_comparison(
     overrides = [*prepare_trial_place(out, hosts), *overrides]
     run_pilots = partial(_run_pilots, processes=processes, hosts=hosts)
     trials = _plan_comparison(topology, overrides, algorithms, splits, seeds, out, time, run_pilots)
-    # Runs that were given other times must not share a table.
-    given_time = [f"{TIME_KEY}={seconds}" for seconds in list_setting_values(trials, TIME_KEY)]
-    registry = TrialRegistry(out, topology, [*overrides, *given_time])
+    registry = TrialRegistry(out, topology, overrides)
     with registry.lock_and_load():
         all_trials = registry.merge_registered_trials(trials)
         named = {
@@ -415,7 +413,8 @@ def plan_trials(
             means `TOPOLOGY_SPLIT`, and leaves the split out of the folder names.
         seeds: values of `seed`.
         out: the folder of the runs.
-        changes: further `KEY=VALUE` changes, by an algorithm's name without secrets.
+        changes: further `KEY=VALUE` changes, by an algorithm's name without secrets. Other
+            algorithms get no trials.
 
     Raises:
         ConfigError: if a combination is not possible.
@@ -434,6 +433,8 @@ def plan_trials(
         shown_names, partition_by_split.items(), dict.fromkeys(seeds)
     ):
         name = shown_names[algorithm]
+        if changes is not None and name not in changes:
+            continue
         variant_overrides = parse_variant(algorithm)
         words = [seed] if splits is None else [split, seed]
         trial = make_trial(

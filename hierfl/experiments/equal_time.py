@@ -3,11 +3,14 @@
 A round of one algorithm can take many times as long as a round of another, so equal rounds are
 unfair. But a run that a clock cuts off would end at a high learning rate, and its privacy noise
 depends on its length. So short runs, the pilots, measure each algorithm's pace first. The compared
-runs are then ordinary runs with a fixed number of rounds.
+runs are then ordinary runs with a fixed number of rounds. If an algorithm's first run misses the
+time, it becomes a pilot too, and the rounds are corrected.
 """
 
 from __future__ import annotations
 
+import itertools
+import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -16,21 +19,29 @@ from hierfl.config.quantities import parse_duration_s
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.experiments.trials import ExperimentTrial, filter_trials
 from hierfl.file_names import RunFiles
+from hierfl.process.replace_file import replace_file
+from hierfl.runs.folder import report_write_errors
 from hierfl.runs.results import read_metrics
 
 TIME_KEY = "time"
 """The key of a trial's setting that holds the seconds which the trial is given."""
 
+CHOSEN_ROUNDS_FILE = "rounds.json"
+"""The file in a comparison's folder with the given time, and the rounds of each algorithm."""
+
 FIRST_PILOT_ROUNDS = 3
+
+NO_WARMUP = "algorithm.warmup=0"
+"""A pilot may be shorter than the warm-up, which changes only the learning rate."""
 
 SECOND_PILOT_SHARE = 0.1
 """A few short rounds tell little of the pace, so a second pilot lasts this share of the time."""
 
 MAX_MISSED_SHARE = 0.1
-"""The table names a run whose seconds differ from the given time by more than this share."""
+"""A run has missed the given time if its seconds differ from it by more than this share."""
 
 TrialPlanner = Callable[[Path, Mapping[str, Sequence[str]]], list[ExperimentTrial]]
-"""Returns all trials for a folder, given further `KEY=VALUE` changes by algorithm."""
+"""Returns some algorithms' trials for a folder, given further `KEY=VALUE` changes for each."""
 
 
 def parse_time(time: str | None, overrides: Sequence[str]) -> float | None:
@@ -65,7 +76,7 @@ def plan_timed_trials(
     plan: TrialPlanner,
     run_pilots: Callable[[Sequence[ExperimentTrial]], None],
 ) -> list[ExperimentTrial]:
-    """Run the pilots that `out` lacks, and return trials that take about `seconds` each.
+    """Return trials that take about `seconds` each; algorithms that `out` lacks run pilots first.
 
     Args:
         seconds: the time of each trial.
@@ -75,36 +86,80 @@ def plan_timed_trials(
         run_pilots: runs trials, one at a time.
 
     Raises:
+        ConfigError: if `out` has runs that were given another time.
         RunFailed: if a pilot fails.
     """
 
-    def measure_pace(stage: int, rounds: Mapping[str, int]) -> dict[str, ExperimentTrial]:
-        # A pilot may be shorter than the warm-up, which changes only the learning rate.
-        changes = {
-            name: [f"algorithm.rounds={count}", "algorithm.warmup=0"]
-            for name, count in rounds.items()
-        }
-        trials = plan(out / f"pilots-{stage}", changes)
+    def run_first_trials(
+        folder: Path, rounds: Mapping[str, int], *overrides: str
+    ) -> dict[str, ExperimentTrial]:
+        trials = plan(folder, _format_rounds(rounds, *overrides))
         pilots = {name: filter_trials(trials, algorithm=name)[0] for name in rounds}
         # A pilot is never repeated, since other rounds would not match the finished trials.
         if missing := [pilot for pilot in pilots.values() if not pilot.read_summary()]:
             run_pilots(missing)
         return pilots
 
-    pilots = measure_pace(1, dict.fromkeys(algorithms, FIRST_PILOT_ROUNDS))
-    longer = {}
-    for name, pilot in pilots.items():
-        rounds = fit_rounds(pilot, SECOND_PILOT_SHARE * seconds)
-        if rounds > FIRST_PILOT_ROUNDS:
-            longer[name] = rounds
-    pilots |= measure_pace(2, longer)
-    changes = {
-        name: [f"algorithm.rounds={fit_rounds(pilot, seconds)}"] for name, pilot in pilots.items()
+    chosen = _read_chosen_rounds(out, seconds)
+    rounds = {name: FIRST_PILOT_ROUNDS for name in algorithms if name not in chosen}
+    pilots = run_first_trials(out / "pilots-1", rounds, NO_WARMUP)
+    rounds = {
+        name: count
+        for name, pilot in pilots.items()
+        if (count := fit_rounds(pilot, SECOND_PILOT_SHARE * seconds)) > FIRST_PILOT_ROUNDS
     }
+    pilots |= run_first_trials(out / "pilots-2", rounds, NO_WARMUP)
+    rounds = {name: fit_rounds(pilot, seconds) for name, pilot in pilots.items()}
+    for name, trial in run_first_trials(out, rounds).items():
+        # Heat, or a link that lets bursts through, shows only in a run of the full length.
+        if _has_missed_time(trial, seconds) and fit_rounds(trial, seconds) != rounds[name]:
+            rounds[name] = fit_rounds(trial, seconds)
+            _move_to_pilots(trial)
+        chosen = {name: rounds[name]} | _read_chosen_rounds(out, seconds)
+        with report_write_errors(out):
+            content = {"seconds": seconds, "rounds": chosen}
+            replace_file(out / CHOSEN_ROUNDS_FILE, json.dumps(content, indent=2).encode())
     return [
         replace(trial, setting={**trial.setting, TIME_KEY: f"{seconds:g}"})
-        for trial in plan(out, changes)
+        for trial in plan(out, _format_rounds({name: chosen[name] for name in algorithms}))
     ]
+
+
+def _format_rounds(rounds: Mapping[str, int], *overrides: str) -> dict[str, list[str]]:
+    return {name: [f"algorithm.rounds={count}", *overrides] for name, count in rounds.items()}
+
+
+def _read_chosen_rounds(out: Path, seconds: float) -> dict[str, int]:
+    """Return the rounds that earlier commands have chosen for `seconds`, by algorithm."""
+    file = out / CHOSEN_ROUNDS_FILE
+    try:
+        content = json.loads(file.read_bytes())
+        earlier_s = float(content["seconds"])
+        rounds = dict(content["rounds"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return {}  # finished pilots give the rounds again
+    if earlier_s != seconds:
+        problem = f"the runs in {out} were given {earlier_s:g} s, not {seconds:g} s"
+        raise ConfigError("--out", problem, "Give another folder.")
+    return rounds
+
+
+def _move_to_pilots(trial: ExperimentTrial) -> None:
+    """Move a finished trial's folder into the first free place among the later pilots."""
+    out = trial.folder.parent
+    places = (out / f"pilots-{stage}" / trial.folder.name for stage in itertools.count(3))
+    place = next(place for place in places if not place.exists())
+    with report_write_errors(out):
+        place.parent.mkdir(exist_ok=True)
+        trial.folder.rename(place)
+
+
+def _has_missed_time(trial: ExperimentTrial, seconds: float) -> bool:
+    """Return whether a trial has run all of its rounds, in a time that is far from `seconds`."""
+    summary = trial.read_summary()
+    if not summary or summary.get("stopped"):
+        return False
+    return bool(abs(summary["wall_s"] - seconds) > MAX_MISSED_SHARE * seconds)
 
 
 def fit_rounds(pilot: ExperimentTrial, seconds: float) -> int:
@@ -137,12 +192,9 @@ def describe_given_time(trials: Sequence[ExperimentTrial]) -> list[str]:
     seconds = float(trials[0].setting[TIME_KEY])
     notes = [f"Each algorithm got the rounds that fit into {seconds:g} s at its pilot's pace."]
     for trial in trials:
-        summary = trial.read_summary()
-        if not summary or summary.get("stopped"):
-            continue
-        if abs(summary["wall_s"] - seconds) > MAX_MISSED_SHARE * seconds:
+        if _has_missed_time(trial, seconds):
             notes.append(
-                f"{trial.folder.name} took {summary['wall_s']:.4g} s: its pace has changed since "
-                "the pilot, or its rounds are too long. A longer --time evens out both."
+                f"{trial.folder.name} took {trial.read_summary()['wall_s']:.4g} s: the machines' "
+                "pace varies, or its rounds are too long. A longer --time evens out both."
             )
     return notes

@@ -9,13 +9,20 @@ from typing import Any
 import pytest
 
 from hierfl.api.run import load_run
+from hierfl.config import load_config
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.experiments.comparison import Comparison, compare
-from hierfl.experiments.equal_time import describe_given_time, fit_rounds, parse_time
+from hierfl.experiments.equal_time import (
+    describe_given_time,
+    fit_rounds,
+    parse_time,
+    plan_timed_trials,
+)
 from hierfl.experiments.table import build_comparison_table
 from hierfl.experiments.trials import ExperimentTrial
 from tests.federation.memory_runs import run
 from tests.unit.conftest import Run
+from tests.unit.run_folders import write_run
 
 ONE_RUN = ("--splits", "iid", "--seeds", "1", "--out", "out")
 TWO_LENGTHS = "ef-lion{edge_steps=2,warmup=4},hier-sgd{edge_steps=10}"
@@ -35,6 +42,27 @@ def read_rows() -> list[dict[str, Any]]:
 def test_the_fitted_rounds_follow_from_the_slowest_device(tmp_path: Path) -> None:
     pilot = run_trial(tmp_path)  # a round has four steps of 10 s
     assert [fit_rounds(pilot, seconds) for seconds in (1, 80, 6000)] == [1, 2, 150]
+
+
+def test_a_first_run_that_misses_the_time_corrects_the_rounds(tmp_path: Path) -> None:
+    lengths = []
+
+    def plan(folder: Path, changes: Any) -> list[ExperimentTrial]:
+        return [
+            ExperimentTrial(load_config(None, sets), folder / name, {"algorithm": name})
+            for name, sets in changes.items()
+        ]
+
+    def run_with_heat(trials: Any) -> None:
+        """A round takes 1 s, but 2 s in a run of over 20 rounds."""
+        for trial in trials:
+            lengths.append(rounds := trial.config.algorithm.rounds)
+            write_run(trial.folder, [0.5] * rounds, f"seed={1 + (rounds > 20)}")
+
+    for _ in range(2):
+        (trial,) = plan_timed_trials(100, ["a"], tmp_path, plan, run_with_heat)
+        assert trial.config.algorithm.rounds == 50 and not trial.is_done
+    assert lengths == [3, 10, 100] and (tmp_path / "pilots-3/a/summary.json").exists()
 
 
 def test_a_failed_pilot_is_named(tmp_path: Path) -> None:
@@ -68,7 +96,7 @@ def test_the_table_has_the_rounds_until_an_early_stop(tmp_path: Path) -> None:
     assert build_comparison_table([trial]).rows[0][2] == "1 x 4"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_each_algorithm_gets_the_same_simulated_time(hierfl: Run, tree: Path) -> None:
     command = ("compare", tree, "--algorithms", TWO_LENGTHS, "--set", "speeds={'*': 10s}")
     code, out, err = hierfl(*command, "--time", "800s", *ONE_RUN)
