@@ -35,7 +35,9 @@ if TYPE_CHECKING:
 FinishedRunArgument = Annotated[
     Path, typer.Argument(metavar="RUN", help="The folder of a finished run.")
 ]
-RunsArgument = Annotated[list[Path], typer.Argument(metavar="RUN...", help="Run folders.")]
+RunsArgument = Annotated[
+    list[Path], typer.Argument(metavar="RUN...", help="Run folders, or folders of runs.")
+]
 
 
 def report(
@@ -47,8 +49,8 @@ def report(
 ) -> None:
     """Write a report of one or several runs as one HTML file.
 
-    A folder of runs that follow each other stands for all of these runs,
-    each labelled with the settings or code in which it differs from the one before.
+    A folder of runs stands for all of these runs. Each numbered run is
+    labelled with the settings or code in which it differs from the one before.
     Given the CSV files of a script's `nodes_csv`, it draws their timelines in ./report.html.
 
     Example: hierfl report runs/first runs/second -o comparison.html
@@ -72,24 +74,15 @@ def report(
 
 
 def _render_folders(folders: list[Path]) -> str:
-    """Return the report of run folders; a folder of numbered runs stands for these runs."""
+    """Return the report of run folders, or of folders of runs; see `load_run_groups`."""
     from hierfl.report.page import render_report, render_series_report
-    from hierfl.report.run_series import build_series, list_series_folders
-    from hierfl.runs.results import load_run_results
+    from hierfl.report.run_folders import label_run_groups, load_run_groups
+    from hierfl.report.run_series import build_series
 
-    groups = [list_series_folders(folder) or [folder] for folder in folders]
-    # All runs are loaded together, so that equal numbers get the names of their parents.
-    loaded = iter(load_run_results([*chain.from_iterable(groups)]))
-    labelled = []
-    for group in groups:
-        results = [*islice(loaded, len(group))]
-        if len(results) == 1:
-            labelled += results
-        elif len(groups) == 1:
-            return render_series_report(build_series(results))
-        else:
-            labelled += [run.label_result() for run in build_series(results)]
-    return render_report(labelled)
+    groups = load_run_groups(folders)
+    if len(groups) == 1 and len(groups[0]) > 1:
+        return render_series_report(build_series(groups[0]))
+    return render_report(label_run_groups(groups))
 
 
 def status(
@@ -182,10 +175,12 @@ def plot(
     Example: hierfl plot runs/first runs/second --x bytes --y accuracy -o figure.pdf
     """
     from hierfl.report.plot import save_runs_plot
+    from hierfl.report.run_folders import choose_plotted_runs
     from hierfl.report.run_groups import label_seed_groups, rename_curves
-    from hierfl.runs.results import load_run_results
 
-    results = load_run_results(runs)
+    results, column, notes = choose_plotted_runs(runs, y)
+    for note in notes:
+        print(f"note: {note}", file=sys.stderr)
     for run in results:
         for line in run.damaged:
             print(f"warning: {run.label}: {line}", file=sys.stderr)
@@ -194,7 +189,7 @@ def plot(
     if label:  # a shell's pattern sorts the folders, so show which curve has got which label
         for former, given in zip(dict.fromkeys(run.label for run in labelled), label, strict=True):
             print(f"{given}: {former}")
-    save_runs_plot(renamed, x, y or results[0].main_metric, out, log_x=log_x, log_y=log_y)
+    save_runs_plot(renamed, x, column, out, log_x=log_x, log_y=log_y)
     print(f"figure: {out}")
 
 

@@ -47,7 +47,7 @@ def test_brief_heat_is_no_cause_and_equally_fast_devices_are_reported_as_such() 
 
 
 def test_no_link_is_blamed_if_all_devices_answer_alike() -> None:
-    text = section({"nodes": dict.fromkeys("abc", {"answer_s": 0.1, "gradient_s": 0.01})})
+    text = section({"nodes": {name: {"answer_s": 0.1, "gradient_s": 0.01} for name in "abc"}})
     assert "No device stands out" in text and "link" not in text
 
 
