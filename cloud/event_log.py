@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 from hierfl.cloud.views.background import is_droppable_event
-from hierfl.cloud.views.base import Event, TrainingStarted, View
-from hierfl.cloud.views.state import RunState
+from hierfl.cloud.views.base import Event, View
+from hierfl.cloud.views.state import START_TEXT, EventLine, RunState
 from hierfl.config import CLOUD
 from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_surrogates
+from hierfl.runs.events import RESTART_TEXT
 
 
 class EventLogWriter(View):
@@ -37,23 +39,28 @@ class EventLogWriter(View):
         """
         if is_droppable_event(event):
             return
-        if isinstance(event, TrainingStarted) and event.earlier:
-            self._append_event(event.earlier, CLOUD, "has been started again", bad=True)
         changes = self._state.get_changes_since(self._read_position)
         # None means that this writer fell too far behind; continue from the present.
         self._read_position = (
             self._state.change_count if changes is None else self._read_position + len(changes)
         )
         for kind, line in changes or ():
-            if kind == "line" and line.node != CLOUD and line.wall_s is not None:
-                self._append_event(line.wall_s, line.node, line.text, bad=line.is_fault)
+            if kind != "line" or line.wall_s is None:
+                continue
+            if line.node != CLOUD or line.text == RESTART_TEXT:
+                self._append_event(line)
+            elif line.text == START_TEXT and self._file.exists():
+                # An earlier process has ended within the first round.
+                self._append_event(replace(line, text=RESTART_TEXT, is_fault=True))
 
-    def _append_event(self, wall_s: float, node: str, what: str, *, bad: bool) -> None:
-        line = {
-            "wall_s": round(wall_s, 3),
-            "node": node,
-            "what": escape_surrogates(what),
-            "bad": bad,
+    def _append_event(self, line: EventLine) -> None:
+        assert line.wall_s is not None
+        event = {
+            "wall_s": round(line.wall_s, 3),
+            "node": line.node,
+            "what": escape_surrogates(line.text),
+            "bad": line.is_fault,
+            "at": round(line.at, 3),
         }
         with self._file.open("a", encoding="utf-8") as file:
-            file.write(f"{json.dumps(line)}\n")
+            file.write(f"{json.dumps(event)}\n")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from hierfl.cloud.event_log import EventLogWriter
@@ -34,6 +35,7 @@ from hierfl.telemetry.progress import (
     ModelsKept,
     NodeProgress,
     RepliesAwaited,
+    StepDone,
     VotesCounted,
     parse_child_progress,
 )
@@ -51,11 +53,14 @@ class LinkEventAdapter:
     Attributes:
         state: the state of the run.
         kept_models: the nodes' models that the run does not descend from.
+        count_edge_payload: returns an edge's payload in the whole run, given the edge's name and
+            the `StepDone.payload` that it has sent; only those of a Flower app differ.
     """
 
     def __init__(self, state: RunState, folder: Path) -> None:
         self.state = state
         self.kept_models = KeptModelReports()
+        self.count_edge_payload: Callable[[str, int], int] = lambda edge, reported: reported
         self._folder = folder
         self._reach = EdgeReach(state.config)
         self._energy = PhaseEnergy()
@@ -75,6 +80,9 @@ class LinkEventAdapter:
         if isinstance(report.progress, ModelsKept):
             self.kept_models.add_report(report.node, report.progress)
             return
+        if isinstance(report.progress, StepDone):
+            payload = self.count_edge_payload(report.node, report.progress.payload)
+            report = replace(report, progress=replace(report.progress, payload=payload))
         state = self.state
         event = EdgeProgress(report.node, report.progress)
         if isinstance(report.progress, ChildrenAwaited | RepliesAwaited):  # views get only lines

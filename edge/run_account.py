@@ -51,7 +51,7 @@ class ClusterAccount:
 
     def report_progress(self, round_: int, step: int, voters: int, rate: float) -> None:
         """Tell the cloud of a finished step; `rate` is in steps per second."""
-        traffic = self._grid.ledger.traffic()
+        traffic = self.count_traffic()
         payload = traffic.up.payload + traffic.down.payload
         self._send_progress(StepDone(round_, step, rate, voters, payload))
 

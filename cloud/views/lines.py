@@ -63,7 +63,7 @@ class PlainTextView(View):
             f"round {metrics.round:>{len(rounds)}}/{rounds}",
             figures_text(metrics.figures) + metrics.coverage_gap,
             worst_text(metrics.worst),
-            f"{metrics.steps / metrics.wall_s:.1f} steps/s",
+            f"{self._state.steps_per_s:.1f} steps/s",
             f"{format_duration(left)} left" if left is not None else "",
         )
         return "  ".join(part for part in parts if part)

@@ -18,7 +18,7 @@ from hierfl.cloud.views.base import Event, Problem, RunFinished, View, Waiting
 from hierfl.cloud.views.clusters import count_expected_voters, group_devices_by_edge
 from hierfl.cloud.views.state import NodeViewState, RunState
 from hierfl.cloud.views.summary import format_metrics, format_summary_lines, format_title
-from hierfl.units import format_bytes, format_duration
+from hierfl.units import format_bytes, format_duration, format_latency
 
 log = logging.getLogger(__name__)
 
@@ -146,11 +146,11 @@ def _render_progress(state: RunState) -> RenderableType:
         return row
     metrics = format_metrics(last.figures, last.worst) + last.coverage_gap
     so_far = f"{metrics} after round {last.round}" if metrics else f"round {last.round} is done"
-    return Group(row, Text(so_far, "green"))
+    return Group(row, Text(f"{so_far}; {state.steps_per_s:.1f} steps/s", "green"))
 
 
 def _build_speed_table(state: RunState, steps: int | None) -> Table:
-    table = _create_table("edge", "round", "step", "steps/s", "voters", "payload", "")
+    table = _create_table("edge", "round", "step", "step time", "voters", "payload", "")
     clusters = group_devices_by_edge(state)
     for edge in state.edges:
         devices = clusters[edge.name]
@@ -164,7 +164,7 @@ def _build_speed_table(state: RunState, steps: int | None) -> Table:
             _render_edge_name(edge),
             str(last.round),
             f"{last.step}/{steps}" if steps else str(last.step),
-            f"{last.steps_per_s:.1f}",
+            format_latency(1 / last.steps_per_s) if last.steps_per_s else "-",
             Text(f"{last.voters}/{expected}", "yellow" if last.voters < expected else ""),
             format_bytes(edge.payload),
             note,

@@ -34,6 +34,7 @@ from hierfl.config.nodes import make_device_names
 from hierfl.link.vote_counts import VoteCounts, read_vote_counts
 from hierfl.numerics.client_sampling import count_participants
 from hierfl.runs.costs import RunCosts
+from hierfl.runs.events import RESTART_TEXT
 from hierfl.telemetry.presence import PRESENCE_STATES, ChildPresence
 from hierfl.telemetry.progress import (
     ChildrenAwaited,
@@ -53,6 +54,9 @@ RunPhase = Literal["waiting", "training", "done", "stopped", "paused"]
 
 MAX_HISTORY_ROUNDS = 2000
 """The maximum number of rounds in the history; beyond it, every second round is dropped."""
+
+START_TEXT = "training starts"
+"""The cloud's event before the first step of a run."""
 
 MAX_EVENT_LINES = 200
 MAX_BUFFERED_CHANGES = 10_000
@@ -101,7 +105,7 @@ class NodeViewState:
         connected_children: the number of connected children; None before the node's first report.
         too_few_since: since when fewer than `min_children` are connected, in seconds since 1970.
         last_step: the last step that the node has reported.
-        payload: the bytes between an edge and its devices so far, over the edge's restarts.
+        payload: the bytes between an edge and its devices in the whole run so far.
         current_edge: the edge at which a device last took part; None: its own.
         away: a device's state while the device takes part at `current_edge`.
         awaited: whom the node waits for; None until it has said so.
@@ -212,7 +216,6 @@ class RunState(View):
         self._started_at = 0.0
         self._stopped_at: float | None = None
         self._evaluations: list[tuple[int, float]] = []  # the first and the last: round, time
-        self._unreported_payload = 0  # of devices before a resumption, if no edge still counts it
         self._recent_votes = VoteCounts()  # which are not in `history` yet
         self._views: list[ErrorIsolatingView] = []
         self.add_views(*views)
@@ -284,13 +287,7 @@ class RunState(View):
                 case EdgeProgress(name, progress) if name in self.nodes:
                     self._update_node(self.nodes[name], progress)
                 case TrainingStarted(forecast, earlier):
-                    self.phase = "training"
-                    self.forecast = forecast
-                    self._started_at = self._clock() - earlier
-                    self._stopped_at = None
-                    self.last_progress_s = earlier
-                    self.costs.start_training(earlier)
-                    self.add_line(CLOUD, "training starts")
+                    self._start_training(forecast, earlier)
                 case RoundEvaluated(metrics):
                     self._record_round(metrics)
                 case RunFinished(summary):
@@ -300,6 +297,19 @@ class RunState(View):
                     model = f"; model {summary.model_sha256[:12]}" if summary.model_sha256 else ""
                     self.add_line(CLOUD, f"the run is done{model}")
                     self._record_change(("done", summary))
+
+    def _start_training(self, forecast: TrafficForecast, earlier_s: float) -> None:
+        """Start the training clock at the seconds that earlier processes have trained."""
+        self.phase = "training"
+        self.forecast = forecast
+        self._started_at = self._clock() - earlier_s
+        self._stopped_at = None
+        self.last_progress_s = earlier_s
+        self.costs.start_training(earlier_s)
+        if earlier_s:
+            self.add_line(CLOUD, RESTART_TEXT, is_fault=True)
+        else:
+            self.add_line(CLOUD, START_TEXT)
 
     # -- the nodes -------------------------------------------------------------------------------
 
@@ -338,16 +348,9 @@ class RunState(View):
             case RepliesAwaited():
                 node.awaited_replies = progress
             case StepDone():
-                self._add_payload(node, progress.payload)
+                node.payload = progress.payload
                 node.last_step = progress
                 self.last_progress_s = self.seconds
-
-    def _add_payload(self, edge: NodeViewState, reported: int) -> None:
-        """Update an edge's payload from its counter, which starts at 0 in each of its processes."""
-        before = edge.last_step.payload if edge.last_step else 0
-        edge.payload += reported - before if reported >= before else reported
-        if edge.last_step is None:
-            self._unreported_payload = max(0, self._unreported_payload - reported)
 
     def _update_connection(
         self, node: NodeViewState, attached: bool, is_first: bool = False
@@ -414,8 +417,17 @@ class RunState(View):
         """
         if self.summary is not None:
             return 0
-        reported = self._unreported_payload + sum(edge.payload for edge in self.edges)
+        reported = sum(edge.payload for edge in self.edges)
         return max(0, reported - _get_device_payload(self.history))
+
+    @property
+    def steps_per_s(self) -> float:
+        """The mean speed until the last finished round, with all pauses; 0 if it is unknown."""
+        if self.summary is not None:
+            return self.summary.steps_per_s
+        if self.metrics is None or not self.metrics.wall_s:
+            return 0.0
+        return self.metrics.steps / self.metrics.wall_s
 
     @property
     def votes(self) -> VoteCounts:
@@ -499,12 +511,17 @@ class RunState(View):
         self.phase = "paused"
         self.awaited = (awaited,)
 
-    def resume(self, history: Sequence[Mapping[str, Any]]) -> None:
-        """Restore history and energy from the lines of metrics.jsonl of earlier processes."""
+    def resume(
+        self, history: Sequence[Mapping[str, Any]], events: Sequence[Mapping[str, Any]] = ()
+    ) -> None:
+        """Restore what earlier processes have written to metrics.jsonl and events.jsonl."""
         self.history = _downsample_history([*history])
         self.costs.restore_energy(history)
-        reported = sum(edge.payload for edge in self.edges)
-        self._unreported_payload = max(0, _get_device_payload(history) - reported)
+        stored = [
+            EventLine(event["at"], event["node"], event["what"], event["bad"], event["wall_s"])
+            for event in events
+        ]
+        self.lines = deque([*stored, *self.lines], maxlen=MAX_EVENT_LINES)
         away = history[-1].get("away") if history else None
         for name, edge in away.items() if isinstance(away, dict) else ():
             if name in self.nodes:
@@ -557,11 +574,14 @@ class RunState(View):
             node: the node's name.
             text: what has happened.
             is_fault: whether the event is a fault.
-            at: when, in seconds since 1970; None: now.
+            at: when, in seconds since 1970; None: now. The log stays in order, so a time before
+                that of the last line counts as that time.
         """
         with self.lock:
             now = self._wall_clock()
             at = now if at is None else at
+            if self.lines:
+                at = min(max(at, self.lines[-1].at), now)
             wall = max(0.0, self.seconds - (now - at)) if self.phase == "training" else None
             line = EventLine(at, node, text, is_fault, wall)
             self.lines.append(line)

@@ -109,6 +109,7 @@ class AppEdgeProcess(EdgeShell):
         self._votes = VoteCounts()
         # Several threads report, and a total must not overtake a later one.
         self._totals_lock = threading.RLock()
+        self._step_count = 0  # of this process, like the time that it is divided by
 
     def startup(self) -> None:
         """Load the strategy, and create the links to the parent and to the children.
@@ -212,8 +213,8 @@ class AppEdgeProcess(EdgeShell):
         traffic = self._grid.ledger.traffic()
         payload_bytes = traffic.up.payload + traffic.down.payload
         seconds = time.monotonic() - self._started_at
-        total_steps = (cloud_round - 1) * self._app.rounds + step
-        steps_per_s = total_steps / seconds
+        self._step_count += 1
+        steps_per_s = self._step_count / seconds
         self._send_progress(StepDone(cloud_round, step, steps_per_s, replies, payload_bytes))
 
     def _report_traffic(self) -> None:

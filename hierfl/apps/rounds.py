@@ -90,6 +90,11 @@ class LinkCounters:
             self.faults + other.faults,
         )
 
+    @property
+    def payload(self) -> int:
+        """The payload of all these links, in bytes."""
+        return sum(self.traffic.count_by_link("payload").values())
+
     def count_by_kind(self) -> CountsByKind:
         """Return the counters by link or fault, under the keys of summary.json and `frames`."""
         return {
@@ -187,6 +192,7 @@ class AppRoundTracker(View):
         self._counters_by_node: dict[str, LinkCounters] = {}
         self._counters_before_restarts = LinkCounters()  # of edge processes that have ended
         self._counters_before_resume = LinkCounters()  # which the earlier totals include
+        self._payload_by_node = Counter(self._totals.earlier.get("payload_by_node", {}))
         self._server_metrics: dict[str, float] = {}
         self.last_metrics: RoundMetrics | None = None
         self.weight_key = DEFAULT_WEIGHT_KEY
@@ -230,10 +236,18 @@ class AppRoundTracker(View):
                 if self._totals.earlier and node not in self._counters_by_node:
                     # A node reports when it connects: 0, unless it has outlived the earlier cloud.
                     self._counters_before_resume += links
+                    before = links
                 # Counters only grow, so a smaller total means that the node has restarted.
                 if sum(links.traffic.to_list()) < sum(before.traffic.to_list()):
                     self._counters_before_restarts += before
+                    before = LinkCounters()
+                self._payload_by_node[node] += links.payload - before.payload
                 self._counters_by_node[node] = links
+
+    def count_edge_payload(self, edge: str, reported: int) -> int:
+        """Return an edge's payload in the whole run, given the count of the edge's process."""
+        counted = self._counters_by_node.get(edge, LinkCounters()).payload
+        return self._payload_by_node[edge] + max(reported - counted, 0)
 
     def add_votes(self, parent: str, counts: VoteCounts) -> None:
         """Count votes that are in no node's totals, such as the votes of the cloud's children."""
@@ -297,6 +311,7 @@ class AppRoundTracker(View):
         with self._lock:
             totals = self.count_totals()
             totals["processes"] = dict(self._reported.processes)
+            totals["payload_by_node"] = dict(self._payload_by_node)
             self._totals.save(totals)
 
     def observe_replies(self, replies: Iterable[tuple[str, Message]]) -> None:

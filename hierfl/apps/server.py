@@ -147,6 +147,7 @@ def run_app_cloud(config: Config, out: Path, state: RunState, *, launched: bool 
     ensure_task_identity(run_id)
     grid.set_run(Run.create_empty(run_id))
     rounds = _track_rounds(config, grid, state, out, observers.make_node_recorder(grid))
+    observers.count_edge_payload = rounds.count_edge_payload
     edge_grid = _make_edge_grid(config, grid, warnings)
     interceptor = _make_interceptor(config, grid, rounds, edge_grid, warnings)
     grid.strategy_interceptor = interceptor

@@ -1,4 +1,4 @@
-"""Migrates the lines of metrics.jsonl, and summary.json.
+"""Migrates the lines of metrics.jsonl and events.jsonl, and summary.json.
 
 These records have no format number, and several releases may have written the lines of one run. So
 each step recognizes a former record by its keys.
@@ -6,7 +6,7 @@ each step recognizes a former record by its keys.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any
 
 _LINE_KEYS = frozenset({"round", "steps", "wall_s", "train_loss", "lr", "epsilon"})
@@ -48,6 +48,24 @@ def add_warning_list(
     if not isinstance(summary.get("warnings"), list) and (warnings := derive_warnings()):
         return {**summary, "warnings": warnings}
     return dict(summary)
+
+
+def add_event_dates(events: Sequence[Mapping[str, Any]], written_at: float) -> list[dict[str, Any]]:
+    """Return events with `at`, which releases up to 0.12.0 did not store.
+
+    The date is estimated from the training time until the next event, so it lacks any pause.
+
+    Args:
+        events: the lines of events.jsonl, in the order of their `wall_s`.
+        written_at: when the file was last written, in seconds since 1970.
+    """
+    dated: list[dict[str, Any]] = []
+    for event in reversed(events):
+        at = written_at
+        if dated:
+            at = dated[-1]["at"] - (dated[-1]["wall_s"] - event["wall_s"])
+        dated.append({"at": at, **event})
+    return dated[::-1]
 
 
 def _gather_metrics(record: Mapping[str, Any], own_keys: Set[str]) -> dict[str, Any]:

@@ -97,7 +97,7 @@ def render_results_table(runs: Sequence[RunResult]) -> str:
                 "payload sent and received by a device",
                 format_bytes(run.axis("bytes")[-1]) if metrics else "",
             ),
-            ("model SHA-256", summary.get("model_sha256", "")[:digits]),
+            ("hash of the weights", summary.get("model_sha256", "")[:digits]),
         ]
 
     return _render_table_by_run(runs, map(build_column, runs))

@@ -13,11 +13,12 @@ from hierfl.config.sections import METRIC_MODES
 from hierfl.encoding import format_path
 from hierfl.errors import ConfigError, HierflError, IncompatibleReleaseError
 from hierfl.file_names import RunFiles
-from hierfl.migrate.run_results import add_warning_list
+from hierfl.migrate.run_results import add_event_dates, add_warning_list
 from hierfl.quoting import quote_shell_path
 from hierfl.runs import strict_json
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage, describe_coverage_gap
 from hierfl.runs.device_shares import DeviceShare, read_device_shares
+from hierfl.runs.events import order_events
 from hierfl.runs.format_check import check_folder_format
 from hierfl.runs.metric_keys import METRICS_KEY, get_column_name, get_line_columns, get_line_metrics
 from hierfl.runs.node_table import NodeTable, read_node_table
@@ -187,7 +188,7 @@ class RunResult:
         summary: the summary; None if the run is not done.
         damaged: descriptions of the parts that could not be read.
         events: the nodes' events during the training, in order. Each has `wall_s`, `node`, `what`,
-            and `bad`, which is true for a fault.
+            `bad`, which is true for a fault, and `at`, in seconds since 1970.
         label: the run's name in comparisons; the folder's name, see `load_run_results`.
     """
 
@@ -370,7 +371,7 @@ def load_run_result(folder: Path | str) -> RunResult:
         config = config.with_app_as_algorithm()
     rows, damaged = read_metrics(folder / RunFiles.METRICS)
     summary = read_summary(folder / RunFiles.SUMMARY)
-    events, bad = _read_json_lines(folder / RunFiles.EVENTS, strict_json.parse_event_line)
+    events, bad = read_events(folder / RunFiles.EVENTS)
     label = format_path(folder.resolve().name)
     damaged = [*damaged, *bad]
     return RunResult(folder, config, Metrics(rows), summary, tuple(damaged), tuple(events), label)
@@ -407,6 +408,18 @@ def read_metrics(file: Path) -> tuple[list[JsonRow], list[str]]:
     if rows != found:
         damaged.append(f"the rounds of {file.name} were not in order, and are sorted")
     return rows, damaged
+
+
+def read_events(file: Path) -> tuple[Sequence[JsonRow], list[str]]:
+    """Return the valid lines of an events.jsonl in order, and descriptions of the damaged ones.
+
+    Raises:
+        HierflError: if it cannot be read.
+    """
+    found, damaged = _read_json_lines(file, strict_json.parse_event_line)
+    if not found:
+        return [], damaged
+    return add_event_dates(order_events(found), file.stat().st_mtime), damaged
 
 
 def read_summary(file: Path) -> Mapping[str, Any] | None:

@@ -41,6 +41,7 @@ class _EventLineSchema(_StrictRecord):
     node: str
     what: str
     bad: bool
+    at: StoredNumber = 0.0  # see `add_event_dates`
 
 
 class _WorseModelSchema(_StrictRecord):

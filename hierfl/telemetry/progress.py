@@ -62,9 +62,10 @@ class StepDone:
     Attributes:
         round: t, from 1.
         step: s, from 1.
-        steps_per_s: the edge's steps per second in this round.
+        steps_per_s: the edge's steps per second in this round, without the pause between rounds.
         voters: the number of ballots in the step.
-        payload: bytes between the edge and its devices since the edge's process started.
+        payload: bytes between the edge and its devices in the whole run, as metrics.jsonl counts
+            them. An edge of a Flower app has no checkpoint, and counts from its process's start.
     """
 
     round: JsonCount

@@ -290,7 +290,7 @@ def kill_and_restart_nodes(demo):
 def check_result_page(tab, direct_run):
     wait_on_page(tab, "document.querySelectorAll('#downloads a').length")
     expected = summary(direct_run)["model_sha256"]
-    assert expected[:12] in tab.text("#hash")
+    assert expected[:12] in tab.text("#summary")
     assert tab.value("rows.length") == 40
     report, model, *_ = tab.value("[...document.querySelectorAll('#downloads a')].map(a => a.href)")
     assert expected[:12] in download(report).decode()

@@ -177,7 +177,7 @@ def test_the_end_of_a_run_stays_on_the_screen_at_any_width_and_theme(tmp_path: P
         _, errors = run.communicate(timeout=LIMIT_S)
         assert run.returncode == 0, errors
         tab.wait_for("$('phase').innerText === 'done'")
-        assert summary(out)["model_sha256"] in tab.text("#hash")
+        assert summary(out)["model_sha256"] in tab.text("#summary")
         assert re.search(r"with all headers; payload \d", tab.text("#sent-note"))
         assert re.search(r"instead of .* \(\d+x\)", tab.text("#links"))
         assert tab.value("rows[rows.length - 1].round") == 300

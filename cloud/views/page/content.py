@@ -79,7 +79,6 @@ def build_current_values(state: RunState) -> dict[str, Any]:
     costs = get_live_costs(state)
     nodes = NodeSerializer(state, costs, waits)
     forecast = state.forecast
-    edges = nodes.serialize_edges()
     return {
         "phase": phase,
         "waits": waits,
@@ -91,9 +90,9 @@ def build_current_values(state: RunState) -> dict[str, Any]:
         "share": 1.0 if state.summary else state.progress_fraction,
         "seconds": state.run_seconds,
         "left": state.remaining_s if phase == "training" and not waits else None,
-        "steps_per_s": _find_steps_per_s(state, edges),
+        "steps_per_s": None if waits else state.steps_per_s or None,
         "regions": nodes.serialize_regions(),
-        "edges": edges,
+        "edges": nodes.serialize_edges(),
         "awaited": [] if phase in FINAL_PHASES else state.awaited,
         **_summarize_traffic(state),
         "pace_unit": _choose_pace_unit(state),
@@ -103,14 +102,6 @@ def build_current_values(state: RunState) -> dict[str, Any]:
         "votes": format_vote_lines(state.votes, forecast.d if forecast else 0),
         "costs": _list_node_costs(state, costs),
     }
-
-
-def _find_steps_per_s(state: RunState, edges: Iterable[Mapping[str, Any]]) -> float | None:
-    """Return the mean speed of a finished run, or else the slowest edge's; None if unknown."""
-    if state.summary:
-        return state.summary.steps_per_s or None
-    paces: list[float] = [edge["steps_per_s"] for edge in edges if edge["steps_per_s"] is not None]
-    return min(paces, default=None)
 
 
 def _summarize_traffic(state: RunState) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hierfl.cloud.metrics import Summary, rebuild_summary
-from hierfl.cloud.views.state import EventLine, RunState
+from hierfl.cloud.views.state import RunState
 from hierfl.config import CLOUD, Config
 from hierfl.file_names import RunFiles
 from hierfl.runs.results import load_run_result
@@ -34,20 +34,7 @@ class FinishedRunState(RunState):
         summary_file = folder / RunFiles.SUMMARY
         self.phase = "done"
         self.summary = rebuild_summary(result.summary or {}, summary_file)
-        # Events have times since the first step. The summary was written right after the last one.
-        ended_at = summary_file.stat().st_mtime
-        started_at = ended_at - self.summary.wall_s
-        self.lines.extend(
-            EventLine(
-                started_at + event["wall_s"],
-                event["node"],
-                event["what"],
-                event["bad"],
-                event["wall_s"],
-            )
-            for event in result.events
-        )
-        self.add_line(CLOUD, "the run is done", at=ended_at)
+        self.add_line(CLOUD, "the run is done", at=summary_file.stat().st_mtime)
         for name in _read_known_nodes(folder) & self.nodes.keys():
             self.nodes[name].has_joined = True
 

@@ -96,11 +96,8 @@ function showDone(summary) {
     link.href = route + location.search;   // with the token
     return link;
   }));
-  $("hash").hidden = !summary;
-  if (!summary) return;
-  $("hash").textContent = summary.model_sha256 ? "model SHA-256 " + summary.model_sha256 : "";
-  const faults = Object.entries(summary.faults).filter(([, n]) => n).map(([kind, n]) => n + " " + kind);
-  if (faults.length) $("hash").append(make("div", "dim", "survived: " + faults.join(", ")));
+  const faults = Object.entries(summary?.faults || {}).filter(([, n]) => n).map(([kind, n]) => n + " " + kind);
+  $("survived").textContent = faults.length ? "survived: " + faults.join(", ") : "";
 }
 function showControls() {
   $("controls").hidden = !run.controls.length;
@@ -147,7 +144,7 @@ function showNow(news) {
   $("share").style.width = 100 * now.share + "%";
   $("pace-title").textContent = now.pace_unit + " per second";
   $("pace").textContent = now.steps_per_s ? decimal(now.steps_per_s) : "-";
-  $("pace-note").textContent = now.waits ? "the run waits" : now.steps_per_s && now.edges.length > 1 ? "of the slowest edge" : "";
+  $("pace-note").textContent = now.waits ? "the run waits" : now.steps_per_s ? "mean, with the pauses between rounds" : "";
   // Headers are counted per round, so the headers of the most recent steps are still missing.
   const sent = total(now.bytes) + now.recent_payload;
   const network = total(now.network_bytes) && total(now.network_bytes) + now.recent_payload;
@@ -165,6 +162,7 @@ function showResult(result) {
   if (shownResult === JSON.stringify(result)) return;   // a reader's selection stays
   shownResult = JSON.stringify(result);
   $("files").replaceChildren(...result.files.map(line => make("li", "", line)));
+  $("hash").replaceChildren(...result.checksums.map(line => make("div", "", line)));
   $("warning-card").hidden = !result.warnings.length;
   $("warnings").replaceChildren(...result.warnings.map(line => make("li", "", line)));
   $("summary-card").hidden = !result.text;

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +31,8 @@ class ResultSerializer:
     def serialize(self) -> dict[str, Any]:
         """Return the `warnings` and the devices' `shares` so far.
 
-        A finished run also has the paths of its `files`, and the terminal's summary as `text`.
+        A finished run also has the paths of its `files`, the `checksums` of its models, and the
+        terminal's summary as `text`.
         """
         state = self._state
         if state.summary is None:
@@ -38,6 +41,7 @@ class ResultSerializer:
                 "warnings": list_result_warnings(self._folder, None),
                 "shares": render_shares_table([("", shares or {})]),
                 "files": [],
+                "checksums": [],
                 "text": "",
             }
         if self._final_values is None:
@@ -46,6 +50,7 @@ class ResultSerializer:
                 "warnings": list_result_warnings(self._folder, record),
                 "shares": render_shares_table([("", read_device_shares(record))]),
                 "files": self._list_files(),
+                "checksums": self._list_checksums(),
                 "text": self._format_summary(),
             }
         return self._final_values
@@ -59,6 +64,18 @@ class ResultSerializer:
         }
         files = {self._folder / name: label for name, label in labels.items()}
         return [f"{label}: {file}" for file, label in files.items() if file.is_file()]
+
+    def _list_checksums(self) -> list[str]:
+        """Return a line for each model file, with the hash that `sha256sum` gives for it.
+
+        The summary's `model_sha256` is another hash: it covers only the values of the weights.
+        """
+        lines = []
+        for name in (RunFiles.WEIGHTS, RunFiles.APP_WEIGHTS, RunFiles.BEST_WEIGHTS):
+            with suppress(OSError), (self._folder / name).open("rb") as file:
+                checksum = hashlib.file_digest(file, "sha256").hexdigest()
+                lines.append(f"SHA-256 of {name}: {checksum}")
+        return lines
 
     def _format_summary(self) -> str:
         """Return the summary without its warnings; "" for an app, whose cards have its figures."""

@@ -11,7 +11,7 @@ import json
 import logging
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -44,7 +44,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.errors import HierflError
 from hierfl.file_names import RunFiles
 from hierfl.runs.repeated import format_run_history
-from hierfl.runs.results import read_metrics
+from hierfl.runs.results import JsonRow, read_events, read_metrics
 
 log = logging.getLogger(__name__)
 
@@ -173,7 +173,10 @@ class LivePageServer(BackgroundHttpServer):
         self.url = endpoint.format_url(self._token)
         self._state = state
         self._result = ResultSerializer(state, folder)
-        state.resume(_read_history(folder))
+        state.resume(
+            _read_lines(read_metrics, folder / RunFiles.METRICS),
+            _read_lines(read_events, folder / RunFiles.EVENTS),
+        )
         for line in format_run_history(home) if repeats else ():
             state.add_line(CLOUD, line)
         self._current_values = dict[str, Any]()
@@ -386,10 +389,12 @@ def serve_finished_page(config: Config, endpoint: HttpEndpoint, folder: Path) ->
         yield
 
 
-def _read_history(folder: Path) -> list[Any]:
-    """Return the rounds in a run folder; none if they cannot be read."""
+def _read_lines(
+    read: Callable[[Path], tuple[Sequence[JsonRow], list[str]]], file: Path
+) -> Sequence[JsonRow]:
+    """Return the valid lines of a run's file; none if the file cannot be read."""
     try:
-        rows, damaged = read_metrics(folder / RunFiles.METRICS)
+        rows, damaged = read(file)
     except HierflError as error:
         log.warning("%s", error)
         return []

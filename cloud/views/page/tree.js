@@ -66,7 +66,7 @@ function describeEdge(edge, now) {
   const sent = edge.bytes ? size(edge.bytes) + " of payload" : "";
   if (edge.state === "done" && edge.missed_rounds) return ["missed " + plural(edge.missed_rounds, "round"), sent];
   if (edge.voters === null || now.phase !== "training") return [edge.state === "voting" ? "waiting" : edge.state, sent];
-  return [edge.voters + " of " + edge.awake + " voted, " + decimal(edge.steps_per_s) + " " + now.pace_unit + "/s", sent];
+  return [edge.voters + " of " + edge.awake + " voted, " + formatLatency(1 / edge.steps_per_s) + "/" + now.pace_unit.slice(0, -1), sent];
 }
 
 function makeItem(node, kind, parent, now, notes) {

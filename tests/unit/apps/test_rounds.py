@@ -219,6 +219,9 @@ def test_traffic_is_counted_once_through_restarts_of_the_cloud(
     assert (totals["float32"]["device_up"], totals["bytes"]["edge_down"]) == (330, 3)
     if has_totals:
         assert totals["messages"]["device_up"] == 330
+        # Each edge has sent 5 bytes more since its last report.
+        assert rounds.count_edge_payload("a", 105) == 305
+        assert rounds.count_edge_payload("b", 35) == 35
         assert (totals["faults"]["late"], totals["cloud_frames"]["down"]) == (6, 3)
 
 

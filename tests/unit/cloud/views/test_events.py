@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from pathlib import Path
 from typing import Any
@@ -61,11 +62,11 @@ def folder(tmp_path: Path) -> Path:
 
 def test_only_what_happens_in_training_is_written_with_its_time(folder: Path) -> None:
     assert [tuple(line.values()) for line in written(folder)] == [
-        (1.0, "east-2", "is missing", True),
-        (2.5, "east-2", "is back", False),
-        (3.0, "west", "is missing", True),
-        (4.0, "west", "is back", False),
-        (4.25, "east-0", "late: 4 steps", True),
+        (1.0, "east-2", "is missing", True, 1011.0),
+        (2.5, "east-2", "is back", False, 1012.5),
+        (3.0, "west", "is missing", True, 1013.0),
+        (4.0, "west", "is back", False, 1014.0),
+        (4.25, "east-0", "late: 4 steps", True, 1014.25),
     ]
 
 
@@ -76,8 +77,39 @@ def test_a_cloud_that_is_started_again_goes_on_with_the_times(folder: Path) -> N
     now[0] = 5001.0
     log.handle(EdgePresence("east", False))
     again, gone = written(folder)[-2:]
-    assert again == {"wall_s": 6.0, "node": "cloud", "what": "has been started again", "bad": True}
+    assert [*again.values()] == [6.0, "cloud", "has been started again", True, 5000.0]
     assert (gone["wall_s"], gone["node"]) == (7.0, "east")
+
+
+@pytest.mark.parametrize("earlier", [0.0, 2.75], ids=["first round", "later round"])
+def test_events_keep_their_order_when_a_restart_sets_the_clock_back(
+    folder: Path, earlier: float
+) -> None:
+    now = [5000.0]
+    log = logged(folder, now)
+    log.resume([], load_run_result(folder).events)
+    log.handle(TrainingStarted(FORECAST, earlier))
+    now[0] = 5000.125
+    log.handle(EdgePresence("west", False))
+    # An edge that has outlived the cloud tells the new cloud of an old problem.
+    log.handle(EdgeProgress("east", DeviceStates((("east-1", "late", 1020.0, ""),))))
+    happened = ["east-2", "east-2", "west", "west", "east-0", "cloud", "west", "east-1"]
+    dates = [1011.0, 1012.5, 1013.0, 1014.0, 1014.25, 5000.0, 5000.125, 5000.125]
+    assert [(line.node, line.at) for line in log.lines] == [*zip(happened, dates, strict=True)]
+    run = load_run_result(folder)
+    assert [event["at"] for event in run.events] == dates
+    rows = re.findall(r"<tr><td>([\d.]+) s</td><td>(.*?)</td>", render_report([run]))
+    assert [node for _, node in rows] == happened
+    assert [*rows] == sorted(rows, key=lambda row: float(row[0]))
+
+
+def test_events_of_an_earlier_release_get_their_dates_from_the_file(folder: Path) -> None:
+    file = folder / "events.jsonl"
+    lines = [{key: line[key] for key in line if key != "at"} for line in written(folder)]
+    file.write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+    os.utime(file, (2004.25, 2004.25))
+    dates = [event["at"] for event in load_run_result(folder).events]
+    assert dates == [2001.0, 2002.5, 2003.0, 2004.0, 2004.25]
 
 
 def test_the_report_shows_events_on_a_time_line_and_in_a_table(folder: Path) -> None:

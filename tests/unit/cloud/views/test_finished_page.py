@@ -14,6 +14,7 @@ from tests.unit.cloud.views.events import evaluated, finished
 from tests.unit.cloud.views.page_client import events, get
 
 SUMMARY = replace(finished().summary, worst=Worst("accuracy", 0.5, "east"))
+SHA256_OF_ABC = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"  # FIPS 180-2
 
 
 @pytest.fixture
@@ -25,7 +26,7 @@ def run_folder(tmp_path):
         "events.jsonl": '{"wall_s": 3.0, "node": "east-7", "what": "is here", "bad": false}',
         "status.json": '{"edges": [{"name": "east", "devices": [{"name": "east-7"}]}]}',
         "report.html": "<p>the report",
-        "model.safetensors": "the weights",
+        "model.safetensors": "abc",
     }
     for name, text in files.items():
         (tmp_path / name).write_text(text)
@@ -45,7 +46,7 @@ def test_the_page_of_a_finished_run_has_result_report_and_model(run_folder, caps
         assert capsys.readouterr().out == "page: http://localhost:8080/\n"
         _, whole = next(events(f"{url}events"))
         assert get(f"{url}report.html") == (200, "<p>the report")
-        assert get(f"{url}model.safetensors") == (200, "the weights")
+        assert get(f"{url}model.safetensors") == (200, "abc")
         assert get(f"{url}config.yaml")[0] == 404
         assert get(url, Host="localhost:8080")[0] == 200
         assert get(f"{url}model.safetensors", Host="elsewhere.example")[0] == 400
@@ -53,6 +54,7 @@ def test_the_page_of_a_finished_run_has_result_report_and_model(run_folder, caps
     now = whole["now"]
     assert (now["phase"], now["round"], now["seconds"]) == ("done", 10, 83.4)
     assert now["steps_per_s"] == SUMMARY.steps_per_s > 0
+    assert now["result"]["checksums"] == [f"SHA-256 of model.safetensors: {SHA256_OF_ABC}"]
     assert [device["name"] for device in now["edges"][0]["devices"]] == ["east-7"]
     assert [event["text"] for event in whole["events"]] == ["is here", "the run is done"]
     assert "report.html" in json.dumps(whole["downloads"])

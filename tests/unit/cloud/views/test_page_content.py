@@ -158,6 +158,13 @@ def test_a_run_that_ends_early_says_so() -> None:
     assert content.build_current_values(state)["phase"] == "stopped"
 
 
+def test_the_speed_includes_the_pauses_between_rounds() -> None:
+    state = training()
+    state.handle(step("east", 3, 2))  # at 23.44 steps per second
+    state.handle(evaluated(2))  # 8 steps in 1 s
+    assert content.build_current_values(state)["steps_per_s"] == 8
+
+
 def test_rounds_that_a_cloud_does_again_replace_the_first_ones() -> None:
     earlier: list[dict[str, Any]] = [evaluated(round_).metrics.to_json() for round_ in (1, 2, 3)]
     state = RunState(CONFIG)

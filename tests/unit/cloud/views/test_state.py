@@ -201,17 +201,15 @@ def test_payload_counts_before_its_round_is_evaluated_and_never_twice() -> None:
     assert state.recent_payload == 0
 
 
-def test_the_payload_of_an_edge_goes_on_after_its_restart() -> None:
+def test_an_edge_that_goes_back_to_its_checkpoint_counts_no_payload_twice() -> None:
     state = RunState(CONFIG)
-    for payload in (400, 900, 100, 300):
+    for payload in (400, 900, 800, 1200):
         report_payload(state, "east", payload)
     assert state.nodes["east"].payload == state.recent_payload == 1200
 
 
-@pytest.mark.parametrize("first", [10, 1000], ids=["new edge", "same edge"])
-def test_the_payload_of_a_resumed_run_grows_with_the_steps(first: int) -> None:
+def test_the_payload_of_a_resumed_run_grows_with_the_steps() -> None:
     state = RunState(CONFIG)
     state.resume([{"round": 1, "bytes": {"device_up": 600, "device_down": 400}}])
-    report_payload(state, "east", first)
-    report_payload(state, "east", first + 70)
-    assert state.recent_payload == 70
+    report_payload(state, "east", 1070)
+    assert (state.nodes["east"].payload, state.recent_payload) == (1070, 70)

@@ -239,7 +239,7 @@ def test_live_from_the_start_to_the_end(clock: Clock) -> None:
         view.handle(here("west", 3))
         assert drawn(view)[2] == "all edges are here"
         view.handle(TrainingStarted(FORECAST))
-        assert drawn(view)[4] == "east      -     -        -       -        -  1 missing"
+        assert drawn(view)[4] == "east      -     -          -       -        -  1 missing"
         clock.now += 30
         view.handle(step("east", 3, 2))
         view.handle(step("west", 3, 2, voters=2, payload=999))
@@ -249,11 +249,11 @@ def test_live_from_the_start_to_the_end(clock: Clock) -> None:
         assert first == "demo: hier-signsgd with cnn (d = 80,000), 2 edges and 6 devices"
         assert progress.startswith("round 3/10  ━━━━━━━")
         assert progress.endswith("  25%  0:30  1:30 left")
-        assert result == "accuracy 81.23%, loss 0.4568 after round 2"
+        assert result == "accuracy 81.23%, loss 0.4568 after round 2; 8.0 steps/s"
         assert table == [
-            "edge  round  step  steps/s  voters  payload",
-            "east      3   2/4     23.4     3/3  1.23 MB  1 missing",
-            "west      3   2/4     23.4     2/3    999 B    missing",
+            "edge  round  step  step time  voters  payload",
+            "east      3   2/4    42.7 ms     3/3  1.23 MB  1 missing",
+            "west      3   2/4    42.7 ms     2/3    999 B    missing",
         ]
         view.handle(finished())
     finally:
@@ -276,7 +276,7 @@ def test_a_round_that_is_not_evaluated_keeps_the_last_metrics(clock: Clock, tmp_
     view = opened(CONFIG, terminal(), clock)
     for event in events:
         view.handle(event)
-    assert drawn(view)[3] == "accuracy 81.23%, loss 0.4568 after round 2"
+    assert drawn(view)[3] == "accuracy 81.23%, loss 0.4568 after round 2; 8.0 steps/s"
     view.close()
     found = {figure.name: figure.value for figure in collect_exported_metrics(view)}
     assert found["hierfl_round"] == 3
@@ -333,7 +333,7 @@ def test_long_names_are_truncated_but_numbers_are_not() -> None:
     assert drawn(view, 40)[-1] == "the-edge-in-the-attic…  missing      0/3"
     view.handle(TrainingStarted(FORECAST))
     view.handle(step(name, 3, 2))
-    assert drawn(view, 60)[-1] == "the-edge-in-the-a…      3  2/15     23.4     3/3  1.23 MB"
+    assert drawn(view, 60)[-1] == "the-edge-in-the…      3  2/15    42.7 ms     3/3  1.23 MB"
     view.close()
 
 
