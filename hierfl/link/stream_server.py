@@ -26,7 +26,7 @@ from hierfl.link.frame_writer import FrameWriter, parse_bundle
 from hierfl.link.frames import FrameOutbox, FrameReader, WireFrame
 from hierfl.link.network_meter import DOWN, UP, ConnectionMeter
 from hierfl.link.paced_calls import STREAM_ERRORS, PacedStream
-from hierfl.link.pieces import MessageTooLong
+from hierfl.link.pieces import EMPTY_PIECE, MessageTooLong
 from hierfl.link.roster import ChildRecord
 from hierfl.tls.identity import get_peer_name
 from hierfl.tls.signing import NodeSigner
@@ -41,7 +41,10 @@ FLUSH_TIMEOUT_S = 1.0
 """Seconds that a peer has to read the last messages of a connection."""
 
 FURTHER_HELLOS_S = 1.0
-"""Seconds that a shared connection waits for more hellos, after it has turned all streams away."""
+"""Seconds that a stranger's shared connection waits for more hellos, once all are turned away.
+
+A known child has a heartbeat, since its pieces grow until they take longer than this.
+"""
 
 MAX_REFUSED_STREAMS = 20_000
 """The maximum number of streams per connection that wait for their refusal; each uses memory."""
@@ -129,8 +132,10 @@ class StreamServer:
             # Let the goodbyes go out, but do not hang on a peer that has stopped reading.
             await asyncio.wait([writing], timeout=FLUSH_TIMEOUT_S)
         finally:
+            self._is_over.set()  # also if gRPC has cancelled the call
             for task in tasks:
                 task.cancel()
+            self._clear_end_timer()
             paced.close()
             for number in [*self._admitted]:
                 self.end_stream(number)
@@ -159,8 +164,8 @@ class StreamServer:
                 if self._meter is not None:
                     self._meter.add_message(UP, self._last_size)
                     # On a slow link, the further hellos come in many pieces. A stranger has no
-                    # meter, and so cannot keep the call open with pieces.
-                    if self._end_timer is not None:
+                    # meter, and so cannot keep the call open with pieces; nor can empty ones.
+                    if self._end_timer is not None and len(data) > len(EMPTY_PIECE):
                         self._wait_for_further_hellos()
                 if is_first or (data := paced.feed(data)) is not None:
                     self._receive(data)
@@ -185,13 +190,21 @@ class StreamServer:
             self._admit_stream(SINGLE_STREAM_NUMBER, pb.Part(message=data))
 
     async def _read_first(self) -> Any:
-        """Return the first message of a connection, or raise AdmissionRefused."""
+        """Return the first message of a connection, or raise AdmissionRefused.
+
+        A fault of the link says nothing about the child, which may therefore try again.
+        """
+        limit_s = self._admission.heartbeat
         try:
-            data = await asyncio.wait_for(self._context.read(), self._admission.heartbeat)
+            data = await asyncio.wait_for(self._context.read(), limit_s)
         except TimeoutError:
-            raise AdmissionRefused("it sent no hello in time") from None
+            reason = (
+                f"no hello has arrived within {limit_s:g} s; if the link is always this slow, "
+                "raise quorum.heartbeat"
+            )
+            raise AdmissionRefused(reason, pb.Goodbye.BUSY) from None
         except STREAM_ERRORS:
-            raise AdmissionRefused("the stream broke before its hello") from None
+            raise AdmissionRefused("the stream broke before its hello", pb.Goodbye.BUSY) from None
         if data is grpc.aio.EOF:
             raise AdmissionRefused("the stream ended before its hello")
         return data
@@ -234,6 +247,7 @@ class StreamServer:
             child.enrolment.note_stream(hello.instance, time.monotonic())
             self._send_goodbye(number, *self._handler(child))
             return
+        self._clear_end_timer()
         self._meter.is_shared = self._shared
         child.connection = self._meter
         if hello.inflates:
@@ -266,15 +280,22 @@ class StreamServer:
             self._end_if_unused()
             return
         # The first message of a process has only a few of its hellos. A process that has no more
-        # of them hangs up at once.
-        self._wait_for_further_hellos()
+        # of them hangs up at once. A refusal is delayed, and may be due after the call's end.
+        if not (self._admitted or self._is_over.is_set()):
+            self._wait_for_further_hellos()
 
     def _wait_for_further_hellos(self) -> None:
-        """End the call after `FURTHER_HELLOS_S` from now, unless it has a stream by then."""
+        """End the call unless more of it arrives in time; see `FURTHER_HELLOS_S`."""
+        self._clear_end_timer()
+        wait_s = FURTHER_HELLOS_S
+        if self._meter is not None:
+            wait_s = max(wait_s, self._admission.heartbeat)
+        self._end_timer = asyncio.get_running_loop().call_later(wait_s, self._end_if_unused)
+
+    def _clear_end_timer(self) -> None:
         if self._end_timer is not None:
             self._end_timer.cancel()
-        later = asyncio.get_running_loop().call_later
-        self._end_timer = later(FURTHER_HELLOS_S, self._end_if_unused)
+            self._end_timer = None
 
     def end_stream(self, number: int) -> None:
         """End a child's stream, if it is open."""

@@ -32,13 +32,17 @@ class RawChild:
     """A gRPC client that sends bytes and reads frames."""
 
     def __init__(
-        self, address: str, *first: bytes, credentials: ParentCredentials | None = None
+        self,
+        address: str,
+        *first: bytes,
+        credentials: ParentCredentials | None = None,
+        method: str = frames.ATTACH_METHOD,
     ) -> None:
         self._outbox: SimpleQueue[bytes | None] = SimpleQueue()
         self._pacer = MessagePacer(sys.maxsize)
         options = [("grpc.use_local_subchannel_pool", 1)]
         self._channel = open_channel(address, options, credentials, grpc)
-        attach = self._channel.stream_stream(frames.ATTACH_METHOD)
+        attach = self._channel.stream_stream(method)
         self._call: Any = attach(iter(self._outbox.get, None), timeout=LIMIT_S)
         for data in first:
             self._outbox.put(data)
@@ -72,6 +76,10 @@ class RawChild:
         assert frame.WhichOneof("kind") == "goodbye", frame
         assert next(self._call, None) is None
         return frame.goodbye
+
+    def read_until_end(self) -> list[bytes]:
+        """Return the remaining messages; grpc.RpcError if the parent does not end the call."""
+        return [*self._call]
 
     def finish(self) -> None:
         """Say that nothing more will come."""

@@ -114,9 +114,11 @@ def test_a_stream_that_ends_before_its_hello(grid: LinkGrid, address: str) -> No
     assert grid.faults().rejected == 1
 
 
-def test_a_peer_without_a_hello_is_disconnected() -> None:
+def test_a_peer_without_a_hello_is_told_to_try_again() -> None:
     with LinkGrid("127.0.0.1:0", ["a"], heartbeat=0.5) as grid, RawChild(grid.open()) as child:
-        assert child.dismissed().reason == "it sent no hello in time"
+        goodbye = child.dismissed()
+        assert goodbye.code == pb.Goodbye.BUSY and "raise quorum.heartbeat" in goodbye.reason
+        assert grid.faults().rejected == 0
 
 
 def test_a_first_frame_that_is_too_long_is_not_read(grid: LinkGrid, address: str) -> None:

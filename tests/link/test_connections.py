@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from threading import Event
 from typing import Any
 
 import grpc
@@ -15,7 +16,7 @@ import pytest
 from hierfl.config.digest import ConfigDigest
 from hierfl.errors import LinkError, PeerRefused
 from hierfl.flower.link.voting_client import LinkClient
-from hierfl.link import connector, frames
+from hierfl.link import connector, frames, stream_server
 from hierfl.link import link_pb2 as pb
 from hierfl.link.client import serve_clients
 from hierfl.link.connections import ConnectionPool
@@ -24,10 +25,11 @@ from hierfl.link.frames import CHUNK_BYTES, WireFrame
 from hierfl.link.link_grid import LinkGrid
 from hierfl.link.listener import ParentListener
 from hierfl.link.loop import LinkLoop
-from hierfl.link.pieces import FIRST_BATCH_BYTES
+from hierfl.link.paced_calls import PacedStream
+from hierfl.link.pieces import EMPTY_PIECE, FIRST_BATCH_BYTES, MARK
 from hierfl.tls.identity import NodeIdentity
 from tests.link.nodes import Federation
-from tests.link.raw import Wire
+from tests.link.raw import RawChild, Wire, hello
 from tests.link.trees import (
     LIMIT_S,
     Leaf,
@@ -158,8 +160,9 @@ def test_hellos_beyond_the_first_batch_are_admitted_at_the_first_attempt(
     ],
 )
 def test_all_devices_of_a_process_learn_in_one_call_that_the_run_is_over(
-    keys: int, bytes_per_s: int | None, channels: list[Any]
+    keys: int, bytes_per_s: int | None, channels: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(stream_server, "FURTHER_HELLOS_S", 0.0)  # each piece takes longer
     plan = ConfigDigest({f"edges.site-{key}": "0123456789ab" for key in range(keys)}).to_text()
     names = [f"pi-{number}" for number in range(200)]
     options = {"connect": ConnectionPool(shared=True), "plan": plan, "patience": 5}
@@ -170,6 +173,53 @@ def test_all_devices_of_a_process_learn_in_one_call_that_the_run_is_over(
             clients = [LinkClient(wire.address, name, echo_app(name), **options) for name in names]
             assert len([*serve_clients(clients)]) == len(names)
     assert len(channels) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "piece"),
+    [("a", EMPTY_PIECE), ("stranger", MARK + b"\0more")],
+    ids=["empty pieces of a child", "pieces of a stranger"],
+)
+@pytest.mark.medium
+def test_pieces_that_bring_no_child_do_not_keep_a_call_open(name: str, piece: bytes) -> None:
+    bundle = pb.Bundle(parts=[pb.Part(streams=[1], message=hello(name))]).SerializeToString()
+    listener = ParentListener("127.0.0.1:0", ["a"], heartbeat=1.0)
+    stop = Event()
+
+    def keep_sending(child: RawChild) -> None:
+        while not stop.wait(0.05):
+            child.send(piece)
+
+    with closing(listener), ThreadPoolExecutor(1) as pool:
+        address = listener.open({}, lambda child: (pb.Goodbye.DONE, ""))
+        with RawChild(address, bundle, method=frames.ATTACH_ALL_METHOD) as child:
+            pool.submit(keep_sending, child)
+            try:
+                child.read_until_end()
+            finally:
+                stop.set()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("names", [["a"], ["a", "b"]], ids=["own call", "shared call"])
+def test_children_try_again_after_a_slow_hello(
+    names: list[str], channels: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def hold_back_once(stream: PacedStream, message: bytes) -> None:
+        monkeypatch.setattr(PacedStream, "write_whole", write_whole)
+        await asyncio.Event().wait()
+
+    write_whole = PacedStream.write_whole
+    monkeypatch.setattr(PacedStream, "write_whole", hold_back_once)
+    options = {"connect": ConnectionPool(shared=len(names) > 1), "patience": LIMIT_S}
+    with ThreadPoolExecutor(1) as pool:
+        with LinkGrid("127.0.0.1:0", names, heartbeat=1.0) as grid:
+            address = grid.open()
+            clients = [LinkClient(address, name, echo_app(name), **options) for name in names]
+            done = pool.submit(lambda: [*serve_clients(clients)])
+            assert not grid.wait_for_children(LIMIT_S)
+        done.result(LIMIT_S)
+    assert len(channels) > 1
 
 
 def test_certificates_count_towards_the_size_of_a_bundle() -> None:

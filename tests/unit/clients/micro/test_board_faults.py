@@ -394,6 +394,26 @@ def test_a_board_that_hears_nothing_connects_again(tmp_path: Path) -> None:
                 client.kill()
 
 
+@pytest.mark.medium
+def test_a_board_whose_greeting_was_too_slow_connects_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def hurry_once(
+        connection: TcpConnection, kind: MessageKind, body: bytes, timeout: float
+    ) -> bytes:
+        monkeypatch.setattr(TcpConnection, "request", request)
+        return request(connection, kind, body, 0.0)
+
+    request = TcpConnection.request
+    monkeypatch.setattr(TcpConnection, "request", hurry_once)
+    with listen(tmp_path) as (_, listener), start_client("hierfl_micro.train()") as client:
+        try:
+            wait_until(listener.slots["b-1"].has_board)
+        finally:
+            client.kill()
+    assert "it does not reply" in caplog.text
+
+
 def test_connections_that_say_nothing_are_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
