@@ -134,6 +134,7 @@ class CloudInitialState:
         kept_models: receives the nodes' reports of other models, also during the training.
         device_examples: each device's number of samples; known only if all run in this process.
         has_device_data: whether the cloud's data are those of a device.
+        devices_keep_model: whether the devices save the final model, so that one can lack it.
     """
 
     task: Task
@@ -151,6 +152,7 @@ class CloudInitialState:
     kept_models: KeptModelReports = field(default_factory=KeptModelReports)
     device_examples: dict[str, int] = field(default_factory=dict)
     has_device_data: bool = False
+    devices_keep_model: bool = False
 
     def with_descent(self, descent: Descent | None) -> CloudInitialState:
         """Return a copy with the descent, which the nodes are sent as part of the environment."""

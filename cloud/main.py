@@ -73,6 +73,7 @@ def run_cloud_node(
     observers = LinkEventAdapter(state, out)
     attendance = AttendancePolicy.from_config(config, CLOUD, expected_nodes)
     start_warnings: list[str] = []
+    has_launcher = bool(token) or is_launched()
 
     def handle_progress(child: str, data: bytes) -> None:
         if not note_connected_nodes(grid.roster, config.tree, child, data):
@@ -96,7 +97,11 @@ def run_cloud_node(
             attendance=attendance,
             check_children=check_children,
         )
-        initial = replace(initial, kept_models=observers.kept_models)
+        initial = replace(
+            initial,
+            kept_models=observers.kept_models,
+            devices_keep_model=config.has_device_models or not has_launcher,
+        )
         if accept_loss and initial.descent is not None:
             initial = initial.with_descent(accept_loss_of_models(out, initial.descent))
         if has_results:  # only now: a run that does not fit keeps all its files
@@ -138,7 +143,7 @@ def run_cloud_node(
             lacking = grid.roster.ask(ParentMembership.list_children_without_model, grid.best)
             source = choose_model_source(config, fingerprint, initial.model.buffer_layout.d)
             lacking = sorted({*lacking, *list_fetching_edges(config, grid, source)})
-    if not (token or is_launched()):  # a launcher ends all nodes itself
+    if not has_launcher:  # a launcher ends all nodes itself
         hand_out_model(config, CLOUD, find_run_model(out), lacking)
 
 

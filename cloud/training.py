@@ -20,6 +20,7 @@ from hierfl.cloud.evaluation import ModelEvaluation, ModelEvaluator
 from hierfl.cloud.initial_state import CloudInitialState
 from hierfl.cloud.latest_model import LatestModelWriter
 from hierfl.cloud.metrics import Figures
+from hierfl.cloud.missing_models import describe_missing_models
 from hierfl.cloud.network_account import NetworkAccount
 from hierfl.cloud.replacement import ModelReplacement
 from hierfl.cloud.run_writer import EnergyReader, RunWriter
@@ -93,6 +94,7 @@ class CloudTraining:
         self._config = config
         self._warnings = warnings
         self._kept_models = initial.kept_models
+        self._devices_keep_model = initial.devices_keep_model
         self._grid = grid
         self._out = out
         self._adapt = partial(adapt_on_devices, config, initial.task, grid, view)
@@ -183,6 +185,8 @@ class CloudTraining:
         unchanged = [
             name for name in final_checksums if final_checksums[name] == initial_checksums[name]
         ]
+        if self._devices_keep_model and not worse:
+            self._warn_of_missing_models()
         adapt = partial(self._adapt, state.round)
         self._run_writer.write_results(
             state, traffic, faults, selection, unchanged, worse, adapt, self._evaluator.waited_s
@@ -238,6 +242,16 @@ class CloudTraining:
         self._run_writer.report_model_warnings(self._rounds)
         for warning in self._kept_models.pop_warnings():
             self._warnings.add(warning)
+
+    def _warn_of_missing_models(self) -> None:
+        """Name the devices that lack the final model, in the run's closing passage."""
+        state = self._state
+        lacking = self._rounds.list_nodes_without_final_base()
+        warning = describe_missing_models(
+            self._config, lacking, state.missed_rounds, state.round - 1
+        )
+        if warning:  # provisional, since a run that is given more rounds has another final model
+            self._warnings.add(warning, is_shown=True, is_provisional=True)
 
     def _update_privacy_account(self, begins_round: bool) -> None:
         """Count what the devices have reported with the last base, and the round that begins."""

@@ -83,6 +83,8 @@ class EdgeCluster(InnerNodeFollower):
         self._opening = devices.combine_openings(combine)
         self._account.begin_round(devices, self._participants.sampled)
         ack = self._acks.merge_acks(devices, self._opening, self._references, evaluate)
+        if self._has_final_base:
+            ack = replace(ack, absent=self._encode_devices_without_base(devices))
         return self._add_device_shares(ack, devices)
 
     def _train_round(self, parent_opening: bytes) -> Report:
@@ -244,6 +246,12 @@ class EdgeCluster(InnerNodeFollower):
         )
         devices.distribute_base(config.quorum.step_timeout, self._paces, self._has_final_base)
         return devices
+
+    def _encode_devices_without_base(self, devices: RoundCoordinator) -> str:
+        """Return `BaseAck.absent`."""
+        names = self._placed.list_own_and_guests()
+        supplied = {self._grid.names[node_id] for node_id in devices.acks}
+        return encode_absent_nodes(names, {*names} - supplied)
 
     def _add_device_shares(self, ack: BaseAck, devices: RoundCoordinator) -> BaseAck:
         """Return the reply to a base with the devices' shares of the data, and any warning."""

@@ -372,6 +372,9 @@ class RegionNode(InnerNodeFollower):
             late_devices=children.count_late_devices() if evaluate else 0,
             device_samples=encode_samples(rounds.state.device_samples),
         )
+        if self._has_final_base:
+            lacking = {*rounds.list_nodes_without_final_base()}
+            ack = replace(ack, absent=encode_absent_nodes(self._names_below, lacking))
         group = rounds.evaluation_group
         if group is None or not self._references:
             return ack

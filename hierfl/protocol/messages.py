@@ -102,6 +102,8 @@ class BaseAck:
         device_samples: from edges and regions, `encode_samples` of the devices below.
         reset_round: from devices, the last round that the device began with zero momentum and
             residuals, because it had missed the round before; 0: there is none.
+        absent: from edges and regions, if the base is the final model: `encode_absent_nodes` of
+            the nodes below that have not acknowledged it, in the order of `Report.absent`.
     """
 
     hash: str
@@ -122,6 +124,7 @@ class BaseAck:
     late_devices: int = 0
     device_samples: str = ""
     reset_round: int = 0
+    absent: str = ""
 
 
 @dataclass(frozen=True)

@@ -360,6 +360,7 @@ class RoundCoordinator:
         FaultCounts.from_list(ack.faults)
         decode_history(ack.privacy)
         decode_samples(ack.device_samples)
+        check_absent_nodes(ack.absent)
         if ack.evaluated:
             GroupEvaluation.from_ack(ack)
         if ack.hash != self.hash:

@@ -47,12 +47,16 @@ class PlacementState(Protocol):
     placement_serial: int
 
 
-class ChildReport(Protocol):
-    """What a placer reads of a child's result of a round; see `Report`."""
+class ChildReply(Protocol):
+    """A child's reply that says which nodes below it were absent; see `Report` and `BaseAck`."""
 
     @property
     def absent(self) -> str:
         """`encode_absent_nodes` of an edge's own devices and guests."""
+
+
+class ChildReport(ChildReply, Protocol):
+    """What a placer reads of a child's result of a round; see `Report`."""
 
     @property
     def away(self) -> str:
@@ -104,7 +108,9 @@ class DevicePlacer:
 
     # -- the placement of a round ----------------------------------------------------------------
 
-    def place_devices(self, state: PlacementState, is_retry: bool = False) -> None:
+    def place_devices(
+        self, state: PlacementState, is_retry: bool = False, is_final: bool = False
+    ) -> None:
         """Set `state.placement` for the round `state.round`, and choose the round's children.
 
         A placement from a checkpoint is kept, since edges may have finished the round with it.
@@ -112,12 +118,16 @@ class DevicePlacer:
         Args:
             state: the parent's state at the start of the round.
             is_retry: whether the round has failed with the placement in `state`.
+            is_final: whether the base is the run's last model. Whatever the quorum is, it waits
+                until each lost edge is back or given up, so that the edge's devices can move.
         """
         self._round = state.round
         self._placement = placement = self._drop_outdated_moves(state.placement)
         self._announce_placement()
-        children = self._wait_for_children()
-        if is_retry or not placement.serial:
+        children = self._wait_for_children(is_final)
+        # A run that stops early ends with a base for which the devices are placed already.
+        has_lost_edge = is_final and not {*self._members} <= {*children}
+        if is_retry or has_lost_edge or not placement.serial:
             placement = self._choose_placement(placement, children)
         # A region that repeats a round goes back to an older state, but its serials must not.
         self._serial = max(self._serial, state.placement_serial) + 1
@@ -166,7 +176,7 @@ class DevicePlacer:
         return away
 
     def correct_absent_nodes(
-        self, absent: list[str], reports: Mapping[str, ChildReport]
+        self, absent: list[str], reports: Mapping[str, ChildReply]
     ) -> list[str]:
         """Return a round's absent nodes, with each moved device as its present edge reports it."""
         placement = self._placement
@@ -275,11 +285,13 @@ class DevicePlacer:
         has_finished_round = self._placement.behind.get(device, self._round - 1) > 0
         return has_finished_round or device not in self._later_nodes
 
-    def _wait_for_children(self) -> list[str]:
+    def _wait_for_children(self, is_final: bool) -> list[str]:
         """Return the children of the round, once enough are connected or no longer waited for."""
         grid = self._grid
         if self._config.failover is None:
             return [*grid.names.values()]
+        # Only a grid that fails over ever gives a lost child up.
+        awaits_all = is_final and grid.roster.membership.policy.fails_over
         while True:
             children = [
                 child
@@ -290,7 +302,8 @@ class DevicePlacer:
             has_quorum = connected >= compute_quorum_size(self._config.quorum.edges, len(children))
             # Only before the first placement, so that a crashing edge cannot prolong it.
             is_settling = not self._serial and grid.roster.ask(ParentMembership.is_settling)
-            if has_quorum and not is_settling:
+            awaits_lost = awaits_all and any(child.member.is_lost for child in children)
+            if has_quorum and not (is_settling or awaits_lost):
                 return [child.name for child in children]
             grid.wait_for_event(grid.now() + RETRY_PAUSE_S)
 
@@ -342,7 +355,7 @@ class RecordedPlacer(DevicePlacer):
     ) -> DevicePlacement:
         return self._placements.get(self._round, last)
 
-    def _wait_for_children(self) -> list[str]:
+    def _wait_for_children(self, is_final: bool) -> list[str]:
         return [*self._grid.names.values()]
 
     def wait_before_retry(self, error: TooFewMembers) -> None:

@@ -58,7 +58,7 @@ from hierfl.protocol.vectors import hash_model_during
 from hierfl.rounds.aggregation import ChildResult, ModelUpdate, RoundReports
 from hierfl.rounds.coordinator import RoundCoordinator
 from hierfl.rounds.evaluation_history import EvaluationHistory, GroupEvaluation
-from hierfl.rounds.placer import DevicePlacer
+from hierfl.rounds.placer import ChildReply, DevicePlacer
 from hierfl.rounds.state import ParentState, RoundResult
 from hierfl.runs.participation import decode_absent_nodes
 from hierfl.telemetry.tier_traffic import TierTraffic
@@ -261,11 +261,10 @@ class RoundRunner:
         state.strategy_state = update.strategy_state
         state.round = at.round + 1
         self.grid.roster.handle(events.RoundClosed([names[node] for node in children.reports]))
-        absent = self._list_absent_nodes()
+        absent = self._list_absent_nodes(children.reports)
         away = {}
         if self.placer is not None:
             counted = {names[node]: report for node, report in children.reports.items()}
-            absent = self.placer.correct_absent_nodes(absent, counted)
             away = self.placer.close_round(state, counted)
             away = {device: edge for device, edge in away.items() if device not in absent}
         state.missed_rounds.update(absent)
@@ -365,16 +364,19 @@ class RoundRunner:
             return None
         return [names[node] for node in children.openers]
 
-    def _list_absent_nodes(self) -> list[str]:
-        """Return the nodes below this parent that have not taken part in the round."""
-        reports = self.coordinator.reports
+    def _list_absent_nodes(self, replies: Mapping[int, ChildReply]) -> list[str]:
+        """Return the nodes below this parent that have no part in the replies of its children."""
+        names = self.grid.names
         absent = list[str]()
-        for node_id, name in self.grid.names.items():
-            report = reports.get(node_id)
-            if report is None or report.absent:
+        for node_id, name in names.items():
+            reply = replies.get(node_id)
+            if reply is None or reply.absent:
                 below = self.tree.names_below(name) if self.tree else []
-                absent += decode_absent_nodes(below, report.absent) if report else [name, *below]
-        return absent
+                absent += decode_absent_nodes(below, reply.absent) if reply else [name, *below]
+        if self.placer is None:
+            return absent
+        by_name = {names[node_id]: reply for node_id, reply in replies.items()}
+        return self.placer.correct_absent_nodes(absent, by_name)
 
     def _compute_shares(self) -> dict[int, float]:
         """Return the children's shares p_q of the samples that took part; their sum is 1."""
@@ -512,6 +514,16 @@ class RoundRunner:
         self.coordinator = self._place_and_send_base(np.float32(0), evaluate)
         return self.count_traffic_and_faults()
 
+    def list_nodes_without_final_base(self) -> list[str]:
+        """Return the nodes below that lack the final model, once it has been sent.
+
+        This includes the nodes below a child that is lost since, which miss the end of the run.
+        """
+        acks = self.coordinator.acks
+        return self._list_absent_nodes(
+            {node_id: ack for node_id, ack in acks.items() if self.grid.is_attached(node_id)}
+        )
+
     def count_traffic_and_faults(self) -> tuple[TierTraffic, FaultCounts]:
         """Return the traffic of all links below, and the faults of all nodes below."""
         traffic = sum(self.state.traffic_below.values(), self.count_own_traffic())
@@ -535,7 +547,7 @@ class RoundRunner:
     ) -> RoundCoordinator:
         """Send the base; if devices can move, place them anew until enough edges take part."""
         while self.placer is not None:
-            self.placer.place_devices(self.state, is_retry)
+            self.placer.place_devices(self.state, is_retry, is_final=not lr)
             try:
                 children = self._send_base(lr, evaluate)
             except TooFewMembers as error:

@@ -278,6 +278,57 @@ edges:
     site.check_replay()
 
 
+NEAR_THE_END = """
+model: linear
+data: {dataset: "tiny:load"}
+algorithm: {name: ef-lion, rounds: 20, edge_steps: 3}
+quorum: {edges: 0.5}
+cloud: {address: PORT}
+"""
+
+EAST_AND_WEST = (
+    "[{name: east, address: PORT, devices: [a]}, {name: west, address: PORT, devices: [b]}]"
+)
+TREES = {
+    "cloud": EAST_AND_WEST,
+    "region": f"[{{name: town, address: PORT, edges: {EAST_AND_WEST}}}]",
+}
+
+
+def lose_west(site, parent, keys=""):
+    """Start all nodes, and kill west after a round in which it has taken part."""
+    site.configure(f"{NEAR_THE_END}{keys}edges: {TREES[parent]}")
+    site.start("cloud", *site.config.tree.names_below("cloud"))
+    site.wait_for_round(lambda line: "absent" not in line)
+    with site.halted():
+        site.kill("west")
+
+
+def list_model_warnings(site):
+    return [line for line in summary(site.run).get("warnings", []) if "final model" in line]
+
+
+@slow
+@pytest.mark.parametrize("parent", TREES)
+@side_by_side
+def test_the_final_model_waits_for_the_device_of_a_lost_edge(site, parent):
+    lose_west(site, parent, "failover: {after: 10}\n")
+    site.finish()
+    assert not list_model_warnings(site)
+    site.check_replay()
+
+
+@slow
+@pytest.mark.parametrize("parent", TREES)
+@side_by_side
+def test_without_failover_the_result_names_the_device_of_a_lost_edge(site, parent):
+    lose_west(site, parent)
+    site.kill("b")  # it would call its edge until `round_timeout`
+    site.finish(devices=["a"])
+    (warning,) = list_model_warnings(site)
+    assert warning.startswith("b had not received") and warning in site.read("cloud.log")
+
+
 def write_own_data(folder, classes_by_device):
     """Give each device a table in which the column `x` tells its classes apart."""
     for device, classes in classes_by_device.items():
