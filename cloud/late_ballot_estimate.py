@@ -11,9 +11,14 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from hierfl.algorithms.base import LateBallotRule
+from hierfl.algorithms.late_ballots import LateBallotWeights
 from hierfl.cloud.round_work import RoundWork
 from hierfl.membership.policy import compute_quorum_size, get_min_children
 from hierfl.membership.quorum_waiter import LATE_BALLOT_GRACE, MAX_LATE_BALLOTS
+
+MAX_WEIGHTED_ROUNDS = 20
+"""Of a longer run, the weights of late ballots are worked out for this many rounds."""
 
 
 @dataclass(frozen=True)
@@ -23,10 +28,12 @@ class LateRound:
     Attributes:
         round_s: the seconds of the round.
         counted_shares: by device, the share of the steps in which a ballot of the device counts.
+        periods: by device, the number of steps from one of its ballots to the next.
     """
 
     round_s: float
     counted_shares: Mapping[str, float]
+    periods: Mapping[str, int]
 
 
 def estimate_late_round(work: RoundWork, quorum: float, rounds: int) -> LateRound:
@@ -44,6 +51,7 @@ def estimate_late_round(work: RoundWork, quorum: float, rounds: int) -> LateRoun
     }
     round_s = 0.0
     counted_shares: dict[str, float] = {}
+    periods: dict[str, int] = {}
     for edge, members in config.tree.clusters.items():
         devices = [name for name in members if name in compute_s]
         if not devices:
@@ -62,7 +70,48 @@ def estimate_late_round(work: RoundWork, quorum: float, rounds: int) -> LateRoun
         )
         round_s = max(round_s, max(edge_rounds * own.round_s, busy_s) + work.path_s[edge])
         counted_shares |= own.counted_shares
-    return LateRound(max(round_s, work.estimate_min_round_s(counted_shares)), counted_shares)
+        periods |= own.periods
+    round_s = max(round_s, work.estimate_min_round_s(counted_shares))
+    return LateRound(round_s, counted_shares, periods)
+
+
+def estimate_min_heard_share(
+    periods: Mapping[str, int],
+    samples: Mapping[str, int],
+    rule: LateBallotRule,
+    steps: int,
+    rounds: int,
+) -> float:
+    """Return the least share of a run's steps for which the ballots of an edge's device stand.
+
+    Args:
+        periods: `LateRound.periods` of the edge's devices.
+        samples: the devices' numbers of samples.
+        rule: how the algorithm weights a late ballot.
+        steps: the number of steps in a round.
+        rounds: the number of the edge's rounds in the run.
+
+    >>> periods, samples = {"fast": 1, "slow": 5}, {"fast": 100, "slow": 100}
+    >>> estimate_min_heard_share(periods, samples, "once", steps=15, rounds=40)
+    0.2
+    >>> round(estimate_min_heard_share(periods, samples, "weighted", steps=15, rounds=5), 2)
+    0.47
+    """
+    voters = {position: samples[name] for position, name in enumerate(periods)}
+    heard_steps = dict.fromkeys(voters, 0.0)
+    chosen_rounds = min(rounds, MAX_WEIGHTED_ROUNDS)
+    for index in range(chosen_rounds):
+        earlier_steps = steps * int((index + 0.5) * rounds / chosen_rounds)
+        weights = LateBallotWeights(rule)
+        for step in range(1, steps + 1):
+            for position, period in enumerate(periods.values()):
+                if step % period == 0 or step == steps:
+                    weights.add(position, b"")
+                    heard_steps[position] += 1
+            weights.close_step(voters, earlier_steps + step)
+        for position, made_up_steps in weights.made_up_steps.items():
+            heard_steps[position] += made_up_steps
+    return min(heard_steps.values()) / (chosen_rounds * steps)
 
 
 def _estimate_edge_round(
@@ -76,8 +125,8 @@ def _estimate_edge_round(
         steps: the number of steps in the round.
         rounds: the number of the edge's rounds in the run.
 
-    >>> _estimate_edge_round({"a": 1, "b": 1, "slow": 2.5}, needed=2, steps=10, rounds=1000)
-    LateRound(round_s=11.5018, counted_shares={'a': 1.0, 'b': 1.0, 'slow': 0.4})
+    >>> _estimate_edge_round({"a": 1, "b": 2.5}, needed=1, steps=10, rounds=1000)
+    LateRound(round_s=11.5018, counted_shares={'a': 1.0, 'b': 0.4}, periods={'a': 1, 'b': 3})
     """
     quorum_s = max(sorted(answer_s.values())[:needed])
     graced_s = (1 + LATE_BALLOT_GRACE) * quorum_s
@@ -92,4 +141,5 @@ def _estimate_edge_round(
         # At first, steps wait in vain for the slow devices.
         vain_steps = min(MAX_LATE_BALLOTS * longest_period / rounds, steps - 1)
         round_s += vain_steps * (graced_s - step_s)
-    return LateRound(round_s, {name: count / steps for name, count in ballots.items()})
+    counted_shares = {name: count / steps for name, count in ballots.items()}
+    return LateRound(round_s, counted_shares, steps_per_ballot)

@@ -199,6 +199,7 @@ class Summary:
         late_advice: instead of `batch_advice`, if late ballots save more: `awaited`, `time_ratio`
             and `saved_share` as there, the advised keys of `quorum`, and the `counted_share` of the
             steps that is expected for the slowest device.
+        slow_devices: `awaited` and `time_ratio` as there, if neither remedy is advised.
     """
 
     algorithm: str
@@ -249,6 +250,7 @@ class Summary:
     batch_advice: Mapping[str, Any] | None = None
     device_shares: Mapping[str, Mapping[str, float | None]] | None = None
     late_advice: Mapping[str, Any] | None = None
+    slow_devices: Mapping[str, Any] | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the summary as plain data, with the metrics as in `RoundMetrics.to_json`."""

@@ -1,13 +1,14 @@
-"""Advises late ballots, batch sizes or nothing to a run that has waited for slow devices.
+"""Names the slow devices that a run has waited for, and advises late ballots or batch sizes.
 
-Both remedies are estimated for each measured round, and the one that saves more time is advised.
-The summary keeps the advice; `hierfl.runs.pace_advice` words it for the terminal and the report.
+Both remedies are estimated for each measured round. Of those that leave each device its weight in
+the model, the one that saves more time is advised. The summary keeps the advice;
+`hierfl.runs.pace_advice` words it for the terminal, the page and the report.
 Nothing changes during the run.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from decimal import Decimal
@@ -15,8 +16,13 @@ from functools import partial
 from statistics import fmean, median_low
 from typing import Any, TypeVar
 
+from hierfl.algorithms.base import Algorithm, LateBallotRule, count_local_steps
 from hierfl.algorithms.outvoted_classes import is_decided_by_majority
-from hierfl.cloud.late_ballot_estimate import estimate_late_round
+from hierfl.cloud.late_ballot_estimate import (
+    LateRound,
+    estimate_late_round,
+    estimate_min_heard_share,
+)
 from hierfl.cloud.metrics import Summary
 from hierfl.cloud.round_work import (
     RoundWork,
@@ -27,11 +33,12 @@ from hierfl.cloud.round_work import (
 from hierfl.config import Config
 from hierfl.config.boards import list_boards
 from hierfl.config.conflicts import find_conflicts
+from hierfl.config.data_section import MAX_DEVICE_EXAMPLES
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.planning.batch_sizes import FIXED_SAMPLES, ProcessWork, balance_batch_sizes
 from hierfl.planning.plan import find_run_setup
 from hierfl.protocol.sample_weights import compute_device_weights
-from hierfl.runs.device_shares import DeviceShare, find_unheard_devices
+from hierfl.runs.device_shares import MAX_LITTLE_LATE_SAY
 from hierfl.runs.work_history import WorkHistory
 
 T = TypeVar("T")
@@ -51,26 +58,38 @@ The saving is an estimate from measured times, so a smaller saving is not worth 
 MIN_AWAITED_SHARE = 0.95
 """A run with a quorum has waited for all devices if this share of each one's ballots counted."""
 
-ADVISED_QUORUMS = (0.6, 0.7, 0.8, 0.9, 0.95)
+MIN_STEP_SHARE = 0.5
+"""Without a remedy, a slow device is named if its gradient takes this share of a step's time."""
+
+ADVISED_QUORUMS = (0.6, 0.7, 0.8, 0.9, 0.95, 0.5)
 """The values of `quorum.devices` that are tried; of equally good ones, the first is advised.
 
-With a smaller quorum, half of the devices could be late, and then late ballots gain little.
+Only 0.5 lets one of two devices be late.
 """
+
+MIN_HEARD_SHARE = MAX_LITTLE_LATE_SAY + 0.05
+"""Late ballots must stand for this share of the steps, with a margin for a pace that varies."""
+
+MAX_LATE_DATA_SHARE = 2 / 3
+"""If the late devices hold more of the data, more steps bring few more of the needed gradients."""
+
+MIN_GUESSED_BATCH_SHARE = 0.5
+"""With unknown shares of the data, a batch is at most halved, which at worst doubles the noise."""
 
 
 def add_pace_advice(
     summary: Summary,
     config: Config,
-    local_steps: int,
+    algorithm: Algorithm,
     history: WorkHistory | None,
     samples: Mapping[str, int],
 ) -> Summary:
-    """Return a summary with `late_advice` or `batch_advice`, if one would clearly shorten the run.
+    """Return a summary with `late_advice`, `batch_advice` or `slow_devices`, if devices are slow.
 
     Args:
         summary: the run's summary, with its `device_shares`.
         config: the run's configuration.
-        local_steps: the number of gradients for one ballot.
+        algorithm: the run's algorithm.
         history: the measured times of a run of real processes; None: there are none.
         samples: the devices' numbers of samples, as far as they are known.
     """
@@ -81,7 +100,7 @@ def add_pace_advice(
     config = replace_config_values(config, {"algorithm.batch_size": sizes})
     work = None
     if config.is_simulated:
-        work = collect_simulated_work(config, local_steps, summary)
+        work = collect_simulated_work(config, count_local_steps(algorithm), summary)
     elif history is not None:
         work = collect_measured_work(config, history, summary.rounds)
     if work is None or len(work.usual.processes) < 2:
@@ -89,22 +108,21 @@ def add_pace_advice(
     devices = work.usual.step_s
     knows_samples = all(samples.get(name) for name in devices)
     samples = {name: samples[name] for name in devices} if knows_samples else {}
-    # A ballot of several local steps is too large a part of its round to be used late.
-    late = _advise_late_ballots(work, samples, summary) if local_steps == 1 else None
-    batch = _advise_batch_sizes(work, samples, summary) if samples else None
-    if late and (not batch or late["saved_share"] > batch["saved_share"]):
-        return replace(summary, late_advice=late)
-    return replace(summary, batch_advice=batch)
+    # The estimates assume that each device takes part in `edge_steps` steps of each round.
+    if not config.algorithm.samples_devices and config.algorithm.round_time is None:
+        late = _advise_late_ballots(work, algorithm, samples, summary)
+        batch = _advise_batch_sizes(work, samples, summary)
+        if late and (not batch or late["saved_share"] > batch["saved_share"]):
+            return replace(summary, late_advice=late)
+        if batch:
+            return replace(summary, batch_advice=batch)
+    return replace(summary, slow_devices=_find_slow_devices(work.usual, summary) or None)
 
 
 def _has_waited_for_all(config: Config, summary: Summary) -> bool:
-    """Return whether the slowest device has set the time of each round.
-
-    Otherwise either remedy could make the run longer.
-    """
+    """Return whether each step has waited for the slowest device that took part in it."""
     quorum = config.quorum
-    algorithm = config.algorithm
-    if quorum.counts_late_ballots or algorithm.samples_devices or algorithm.round_time is not None:
+    if quorum.counts_late_ballots:
         return False
     if (quorum.devices == 1 or quorum.wait_for_slow_devices) and (
         quorum.edges == 1 or quorum.wait_for_slow_edges
@@ -112,6 +130,24 @@ def _has_waited_for_all(config: Config, summary: Summary) -> bool:
         return True
     counted = [share["counted_share"] or 0.0 for share in (summary.device_shares or {}).values()]
     return min(counted, default=0.0) >= MIN_AWAITED_SHARE
+
+
+def _find_slow_devices(work: RoundWork, summary: Summary) -> dict[str, Any]:
+    """Return `Summary.slow_devices`; {} unless slow gradients have taken most of the time."""
+    edges = {name: edge for edge, names in work.config.tree.clusters.items() for name in names}
+    groups = defaultdict[str, list[ProcessWork]](list)
+    for process in work.processes:
+        # With `round_time`, a device waits only for the devices of its own edge.
+        group = edges[next(iter(process.batch_sizes))] if work.config.algorithm.round_time else ""
+        groups[group].append(process)
+    found = []
+    for processes in groups.values():
+        slowest_s = max(process.step_s for process in processes)
+        if slowest_s * summary.steps >= MIN_STEP_SHARE * summary.wall_s:
+            slow = [each for each in processes if MIN_TIME_RATIO * each.step_s > slowest_s]
+            others = [each for each in processes if MIN_TIME_RATIO * each.step_s <= slowest_s]
+            found.append(_describe_slow_work(slow, others))
+    return max(found, key=lambda slowness: slowness.get("time_ratio", 0), default={})
 
 
 def _estimate_saved_share(
@@ -164,10 +200,13 @@ def _describe_slow_work(slow: list[ProcessWork], others: list[ProcessWork]) -> d
 
 
 def _advise_late_ballots(
-    work: RunWork, samples: Mapping[str, int], summary: Summary
+    work: RunWork, algorithm: Algorithm, samples: Mapping[str, int], summary: Summary
 ) -> dict[str, Any] | None:
     """Return `Summary.late_advice` for the quorum that saves most; None if none clearly helps."""
     config = work.usual.config
+    # A ballot of several local steps is too large a part of its round to be used late.
+    if count_local_steps(algorithm) > 1:
+        return None
     followed = replace_config_values(config, {"quorum.devices": 0.6, "quorum.late": "count"})
     # With `mobility`, it is not known which devices share an edge.
     if config.mobility is not None or find_conflicts(find_run_setup(followed)):
@@ -175,28 +214,24 @@ def _advise_late_ballots(
     # A round's last step would not wait for such a ballot, so its device might never be heard.
     if max(work.usual.step_s.values()) >= config.quorum.step_timeout:
         return None
-    tried = (_try_quorum(quorum, work, samples, summary) for quorum in ADVISED_QUORUMS)
+    tried = (_try_quorum(quorum, work, algorithm, samples, summary) for quorum in ADVISED_QUORUMS)
     return max(filter(None, tried), key=lambda advice: advice["saved_share"], default=None)
 
 
 def _try_quorum(
-    quorum: float, work: RunWork, samples: Mapping[str, int], summary: Summary
+    quorum: float, work: RunWork, algorithm: Algorithm, samples: Mapping[str, int], summary: Summary
 ) -> dict[str, Any] | None:
-    """Return the advice for one quorum; None if it saves little, or leaves much data unheard."""
+    """Return the advice for one quorum; None if it saves little, or leaves data unheard."""
     estimate = partial(estimate_late_round, quorum=quorum, rounds=summary.rounds)
-    counted = estimate(work.usual).counted_shares
-    total = sum(samples.values())
-    shares = {
-        name: DeviceShare(0, share, samples[name] / total if samples else None)
-        for name, share in counted.items()
-    }
+    late_round = estimate(work.usual)
+    counted = late_round.counted_shares
     processes = work.usual.processes
     is_late = [any(counted[name] < 1 for name in process.batch_sizes) for process in processes]
     slowness = _describe_slow_work(
         [process for process, late in zip(processes, is_late, strict=True) if late],
         [process for process, late in zip(processes, is_late, strict=True) if not late],
     )
-    if not slowness or find_unheard_devices(shares):
+    if not slowness or not _hears_all_data(late_round, work.usual, algorithm, samples, summary):
         return None
     saved_share = _estimate_saved_share(work, lambda each: estimate(each).round_s, summary)
     if saved_share <= MIN_SAVED_SHARE:
@@ -208,6 +243,39 @@ def _try_quorum(
     }
 
 
+def _hears_all_data(
+    late_round: LateRound,
+    work: RoundWork,
+    algorithm: Algorithm,
+    samples: Mapping[str, int],
+    summary: Summary,
+) -> bool:
+    """Return whether late ballots would leave each device its weight in a run of this length."""
+    steps = work.config.algorithm.edge_steps
+    periods = late_round.periods
+    rule = _find_late_ballot_rule(algorithm, work.config)
+    if rule == "once" or (rule == "held" and not samples):  # a held weight depends on the samples
+        return False
+    samples = samples or dict.fromkeys(periods, 1)
+    late_samples = sum(samples[name] for name, period in periods.items() if period > 1)
+    if late_samples > MAX_LATE_DATA_SHARE * sum(samples.values()):
+        return False
+    for members in work.config.tree.clusters.values():
+        own = {name: periods[name] for name in members if name in periods}
+        if max(own.values(), default=1) == 1:
+            continue
+        rounds = summary.rounds * work.steps[next(iter(own))] // steps
+        if estimate_min_heard_share(own, samples, rule, steps, rounds) < MIN_HEARD_SHARE:
+            return False
+    return True
+
+
+def _find_late_ballot_rule(algorithm: Algorithm, config: Config) -> LateBallotRule:
+    """Return how edges weight a late ballot; only a round knows, since options can change it."""
+    devices = max(map(len, config.tree.clusters.values()))
+    return algorithm.edge_round(algorithm.edge_state(), [0] * devices).late_ballot_rule
+
+
 # -- batch sizes ---------------------------------------------------------------------------------
 
 
@@ -217,8 +285,12 @@ def _advise_batch_sizes(
     """Return `Summary.batch_advice`; None if other batch sizes would not clearly help."""
     config = work.usual.config
     processes = work.usual.processes
+    min_share = 0.0
+    if not samples:  # an edge does not disclose the sizes of its devices' own data for advice
+        samples = dict.fromkeys(work.usual.step_s, MAX_DEVICE_EXAMPLES)
+        min_share = MIN_GUESSED_BATCH_SHARE
     weights = compute_device_weights(config, samples, is_decided_by_majority(config))
-    sizes = balance_batch_sizes(processes, weights, samples)
+    sizes = balance_batch_sizes(processes, weights, samples, min_share)
     slowness = _describe_slow_work(
         [process for process in processes if process.estimate_time_factor(sizes) < 1],
         [process for process in processes if process.estimate_time_factor(sizes) > 1],

@@ -8,7 +8,6 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from hierfl.algorithms.base import count_local_steps
 from hierfl.cloud.evaluation import ModelEvaluation
 from hierfl.cloud.files import add_result_warnings, write_file, write_summary
 from hierfl.cloud.idle_cores import describe_idle_cores
@@ -104,7 +103,7 @@ class RunWriter:
         work_history: WorkHistory | None = None,
     ) -> None:
         self._work_history = work_history
-        self._local_steps = count_local_steps(initial.plan.algorithm)
+        self._algorithm = initial.plan.algorithm
         self._network = network
         self._config = config
         self._tree = config.tree
@@ -436,7 +435,7 @@ class RunWriter:
             advice = describe_idle_cores(config, self._out, wall_s, evaluation_wait_s)
             summary = replace(summary, idle_cores=advice)
         samples = self._device_examples or state.device_samples
-        summary = add_pace_advice(summary, config, self._local_steps, self._work_history, samples)
+        summary = add_pace_advice(summary, config, self._algorithm, self._work_history, samples)
         if config.privacy is not None and not summary.figures:
             summary = replace(summary, no_metric=explain_missing_metric(config))
         return summary

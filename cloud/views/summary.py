@@ -23,7 +23,7 @@ from hierfl.runs.adaptation_record import (
 from hierfl.runs.baseline_file import format_baseline_lines
 from hierfl.runs.best_evaluation import read_best_evaluation
 from hierfl.runs.coverage import COVERAGE_KEY, Coverage
-from hierfl.runs.device_shares import LITTLE_SAY, describe_seldom_heard_devices, read_device_shares
+from hierfl.runs.device_shares import describe_seldom_heard_devices, read_device_shares
 from hierfl.runs.metric_keys import NOISE_SUFFIX
 from hierfl.runs.model_choice import ModelChoice
 from hierfl.runs.pace_advice import format_pace_advice
@@ -67,7 +67,7 @@ def format_summary_lines(
         "What next?": chain(
             next_steps or _suggest_commands(summary, folder, config, record),
             filter(None, [summary.algorithm_advice]),
-            format_pace_advice(summary.late_advice, summary.batch_advice),
+            format_pace_advice(summary.to_json()),
         ),
     }
     yield ""
@@ -108,11 +108,10 @@ def _describe_quality(
     for line in summary.conversions or ():
         if not line.startswith(WARNING_PREFIX):
             yield escape_unprintable(line)
-    warnings = list_result_warnings(folder, summary.to_json())
-    for line in warnings:
+    for line in list_result_warnings(folder, summary.to_json()):
         yield WARNING_PREFIX + line
-    seldom = describe_seldom_heard_devices(read_device_shares(summary.to_json()))
-    if seldom and not any(LITTLE_SAY in line for line in warnings):
+    are_late = config is not None and config.quorum.counts_late_ballots
+    if seldom := describe_seldom_heard_devices(read_device_shares(summary.to_json()), are_late):
         yield f"note: {seldom}"
     best_option = "best=True" if summary.usable_by else "`predict` uses it, and --best"
     better = ModelChoice(folder).describe_better_model(best_option)

@@ -75,7 +75,10 @@ class ProcessWork:
 
 
 def balance_batch_sizes(
-    processes: Sequence[ProcessWork], weights: Mapping[str, float], samples: Mapping[str, int]
+    processes: Sequence[ProcessWork],
+    weights: Mapping[str, float],
+    samples: Mapping[str, int],
+    min_share: float = 0.0,
 ) -> dict[str, int]:
     """Return each device's batch size for the shortest round that has no more noise than now.
 
@@ -83,6 +86,7 @@ def balance_batch_sizes(
         processes: the work of all devices.
         weights: each device's weight in the mean gradient.
         samples: each device's number of samples, which limits its batch.
+        min_share: the share of its present size below which no batch is reduced.
 
     >>> times = {"fast": 0.02, "usual-0": 0.05, "usual-1": 0.05, "slow": 0.16}
     >>> processes = [ProcessWork({name: 32}, times[name]) for name in times]
@@ -91,12 +95,17 @@ def balance_batch_sizes(
     """
     best = {name: size for work in processes for name, size in work.batch_sizes.items()}
     max_noise = _sum_noise(best, weights)
+    min_sizes = {name: min_share * size for name, size in best.items()}
     too_short_s = 0.0
     enough_s = max(work.compute_s + work.other_s for work in processes)
     for _ in range(BISECTIONS):
         round_s = (too_short_s + enough_s) / 2
         sizes = _fit_all_batch_sizes(processes, round_s, samples)
-        if sizes is not None and _sum_noise(sizes, weights) <= max_noise:
+        if (
+            sizes is not None
+            and all(size >= min_sizes[name] for name, size in sizes.items())
+            and _sum_noise(sizes, weights) <= max_noise
+        ):
             best = sizes
             enough_s = round_s
         else:

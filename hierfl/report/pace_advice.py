@@ -13,8 +13,7 @@ def render_pace_advice(runs: Sequence[RunResult]) -> str:
     """Render the advice of each finished run as HTML; "" if no run has any."""
     html = ""
     for run in runs:
-        summary = run.summary or {}
-        lines = format_pace_advice(summary.get("late_advice"), summary.get("batch_advice"))
+        lines = format_pace_advice(run.summary or {})
         if lines and len(runs) > 1:
             lines[0] = f"{run.label}: {lines[0]}"
         for line in lines:

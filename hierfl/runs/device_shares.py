@@ -26,17 +26,15 @@ Equal devices stay above this share, even if a busy machine makes each of them l
 MAX_LITTLE_LATE_SAY = 0.8
 """The same with late ballots, with which a device that is only slow should have its full say."""
 
-LITTLE_SAY = "had little say in the model"
-
 COUNTED_ONCE_REMEDY = (
-    "This algorithm counts a late ballot only once, so more rounds do not help; ef-lion with its "
+    "This algorithm counts a late ballot only once, so more rounds do not help; ef-muon with its "
     "default aggregation gives such a ballot the weight of the missed steps. With local steps, "
     "give the fast devices more of them instead."
 )
 
 PARTLY_WEIGHTED_REMEDY = (
     "For its full weight, a slow device needs two ballots in a round: raise algorithm.edge_steps. "
-    "ef-lion also needs a run of a few hundred steps, and SGD needs most data on the fast devices."
+    "ef-muon also needs a run of a few hundred steps, and SGD needs most data on the fast devices."
 )
 
 
@@ -159,15 +157,17 @@ def describe_unheard_data(
     is_only_late = any(shares[name].ballots and not missed.get(name) for name in names)
     if config.quorum.counts_late_ballots and is_only_late:
         remedy = f"{PARTLY_WEIGHTED_REMEDY if is_weighted else COUNTED_ONCE_REMEDY} {remedy}"
-    problem = f"{join_names(names)}{size} {LITTLE_SAY}: {ballots}."
-    return f"{problem} {remedy}"
+    return f"{join_names(names)}{size} had little say in the model: {ballots}. {remedy}"
 
 
-def describe_seldom_heard_devices(shares: Mapping[str, DeviceShare]) -> str:
-    """Return a note on devices with little say, for a result without that warning; or "".
+def describe_seldom_heard_devices(shares: Mapping[str, DeviceShare], are_late: bool) -> str:
+    """Return a note on devices with little say; "" if there are none, or the result warns of them.
 
-    Even a small share of the data can be the only one that has some class.
+    Even a small share of the data can be the only one that has some class. `are_late` is as for
+    `find_unheard_devices`.
     """
+    if find_unheard_devices(shares, are_late):
+        return ""
     counted = {name: share.heard_share for name, share in shares.items() if share.ballots}
     most = max(counted.values(), default=0.0)
     names = [name for name in counted if counted[name] < MAX_LITTLE_SAY * most]

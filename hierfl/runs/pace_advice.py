@@ -16,17 +16,27 @@ from hierfl.units import join_names
 MAX_PRINTED_KEYS = 40
 """A longer mapping would fill the screen."""
 
+NO_REMEDY = (
+    "hierfl sees no setting that would save that time and keep all data's weight in this run; "
+    'the manual\'s "Slow devices" compares the settings.'
+)
 
-def format_pace_advice(late: object, batch: object) -> list[str]:
-    """Return the lines for a summary's `late_advice` or `batch_advice`; [] without advice.
+
+def format_pace_advice(summary: Mapping[str, Any]) -> list[str]:
+    """Return what the terminal, the page and the report say of slow devices; [] if there are none.
 
     The lines to paste begin with spaces. Damaged advice is left out.
+
+    Args:
+        summary: the content of summary.json.
     """
     with suppress(KeyError, TypeError, ValueError):
-        if isinstance(late, Mapping):
+        if isinstance(late := summary.get("late_advice"), Mapping):
             return [_describe_wait(late), *_format_late_advice(late)]
-        if isinstance(batch, Mapping):
+        if isinstance(batch := summary.get("batch_advice"), Mapping):
             return [_describe_wait(batch), *_format_batch_advice(batch)]
+        if isinstance(slow := summary.get("slow_devices"), Mapping):
+            return [_describe_wait(slow), NO_REMEDY]
     return []
 
 

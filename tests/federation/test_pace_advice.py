@@ -13,7 +13,11 @@ from hierfl.runs.pace_advice import format_pace_advice
 from tests.federation.memory_runs import run
 
 ADVICE_KEYS = {"batch_advice", "late_advice"}
-FLEET = ("algorithm.batch_size=32", "edges=[{name: east, devices: 4}, {name: west, devices: 2}]")
+FLEET = (
+    "algorithm.name=ef-lion",
+    "algorithm.batch_size=32",
+    "edges=[{name: east, devices: 4}, {name: west, devices: 2}]",
+)
 ONE_SLOW = "speeds={'*': 23ms + 0.84ms/sample, east-0: 0.4x, east-3: 3.2x}"
 
 
@@ -86,30 +90,28 @@ REGION = "edges=[{name: r, rounds: 2, edges: [{name: east, devices: 4}, {name: w
     [
         [ONE_SLOW],
         ["speeds={'*': 300ms, east-3: 750ms}", "quorum.devices=0.6"],  # this quorum still waits
-        [ONE_SLOW, "algorithm.name=ef-lion", "links={device: {delay: 5ms}}"],
+        ["speeds={'*': 50ms, east-3: 190ms}", "edges=[{name: east, devices: [east-0, east-3]}]"],
+        [ONE_SLOW, "algorithm.name=hier-sgd"],
+        [ONE_SLOW, "links={device: {delay: 5ms}}"],
         [ONE_SLOW, "links={edge: {delay: 100ms}}", "overlap.rounds=1"],
         [ONE_SLOW, REGION],
     ],
     ids=" ".join,
 )
 def test_the_pasted_quorum_saves_what_the_advice_says(tmp_path, sets):
-    sets = [*FLEET, "algorithm.edge_steps=10", *sets]
+    sets = [*FLEET, "algorithm.edge_steps=12", "algorithm.rounds=25", *sets]
     first = run(tmp_path / "first", *sets)
     advice = first.summary["late_advice"]
     assert advice["awaited"] == ["east-3"] and "batch_advice" not in first.summary
     report = (first.folder / "report.html").read_text()
-    assert all(escape(line.strip()) in report for line in format_pace_advice(advice, None))
+    assert all(escape(line.strip()) in report for line in format_pace_advice(first.summary))
     second = run(tmp_path / "second", *sets, *paste_advice(first))
     saved_share = 1 - second.summary["wall_s"] / first.summary["wall_s"]
     assert saved_share == pytest.approx(advice["saved_share"], abs=0.05)
     counted_share = second.device_shares["east-3"].counted_share
     assert counted_share == pytest.approx(advice["counted_share"], abs=0.1)
     assert not ADVICE_KEYS & second.summary.keys()
-    if "algorithm.name=ef-lion" in sets:
-        longer = run(tmp_path / "longer", *sets, *paste_advice(first), "algorithm.rounds=15")
-        assert not any("little say" in line for line in longer.warnings)
-    else:  # a majority vote cannot weight a ballot
-        assert all("only once" in line for line in second.warnings if "little say" in line)
+    assert not any("little say" in line for line in second.warnings)
 
 
 @pytest.mark.some(2)
@@ -118,6 +120,7 @@ def test_the_pasted_quorum_saves_what_the_advice_says(tmp_path, sets):
     [
         [ONE_SLOW, "privacy.kind=secure-sum", "edges=[{name: east, devices: 4}]"],
         ["speeds={'*': 1ms/sample, east-2: 4x, east-3: 4x}"],
+        [ONE_SLOW, "algorithm.name=hier-signsgd", "algorithm.edge_steps=12", "algorithm.rounds=25"],
         [ONE_SLOW, "algorithm.name=hier-fedavg", "algorithm.options.local_steps=3"],
     ],
     ids=" ".join,
@@ -132,7 +135,7 @@ def test_late_ballots_are_not_advised_for_a_device_beyond_the_step_timeout(tmp_p
         *FLEET,
         "speeds={'*': 12s + 1ms/sample, east-3: 35s + 1ms/sample}",
         "algorithm.edge_steps=20",
-        "algorithm.rounds=1",
+        "algorithm.rounds=8",
     ]
     assert "late_advice" in run(tmp_path / "patient", *sets, "quorum.step_timeout=60").summary
     assert "late_advice" not in run(tmp_path / "usual", *sets, "quorum.step_timeout=30").summary

@@ -76,8 +76,9 @@ def find_shortest_round_s(folder: Path) -> float:
 
 @needs_linux
 def test_the_pasted_quorum_shortens_the_run(tmp_path):
-    topology = TOPOLOGY.replace("devices: 3", "devices: 4")
-    options = ("--set", f"task={__name__}:PacedTask", "--set", "algorithm.edge_steps=6")
+    # `hier-sgd` gives a late ballot its weight in a short run too.
+    topology = TOPOLOGY.replace("devices: 3", "devices: 4").replace("ef-lion", "hier-sgd")
+    options = ("--set", f"task={__name__}:PacedTask", "--set", "algorithm.edge_steps=10")
     printed = run(tmp_path / "first", topology, *options)
     (line,) = re.findall(r"quorum: \{.*", printed)
     assert line in (tmp_path / "first" / "report.html").read_text()

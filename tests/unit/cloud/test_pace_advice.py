@@ -13,12 +13,16 @@ from hierfl.cloud.pace_advice import add_pace_advice
 from hierfl.config import load_config
 from hierfl.config.read import parse_yaml
 from hierfl.link import link_pb2 as pb
+from hierfl.numerics.layout import Layout
 from hierfl.planning.batch_sizes import ProcessWork, balance_batch_sizes
+from hierfl.planning.plan import make_plan, resolve_config
 from hierfl.runs.pace_advice import format_pace_advice
 from hierfl.runs.work_history import WorkHistory
 from tests.support.suite.effort import cases
 
 ROUNDS, STEPS = 5, 10
+MANY_ROUNDS = 40  # enough for `ef-lion` to give a late ballot its full weight
+PAIR = "edges=[{name: pi, devices: 2}]"
 MIXED_S = [0.02, 0.05, 0.05, 0.16]
 EQUAL_S = [0.05] * 4
 WAITING = "quorum.wait_for_slow_devices=true"
@@ -36,7 +40,8 @@ def summarize(
 ):
     """Return the summary for four devices; `rounds_s` has their times for a step in each round."""
     tree = ["edges=[{name: pi, devices: 4}]", f"algorithm={{batch_size: 32, edge_steps: {STEPS}}}"]
-    config = load_config(None, [*tree, *sets])
+    config = load_config(None, [*tree, "algorithm.name=ef-lion", *sets])
+    algorithm = make_plan(resolve_config(config), Layout(("weight",), ((4, 4),)), 0).algorithm
     names = config.tree.devices
     history = WorkHistory()
     run_s = 0.0
@@ -49,8 +54,10 @@ def summarize(
             entry = pb.NodeUsage(name=name, usage=used, transfer_s=STEPS * link)
             if round_ >= first_round:
                 history.add_phase(round_, entry, True)
-    summary = Summary("", "", 0, 4, 1, len(rounds_s), 0, {}, run_s, 0, "", {}, {}, {}, {})
-    return add_pace_advice(summary, config, 1, history, dict(zip(names, samples, strict=False)))
+    rounds = len(rounds_s)
+    summary = Summary("", "", 0, 4, 1, rounds, rounds * STEPS, {}, run_s, 0, "", {}, {}, {}, {})
+    samples = dict(zip(names, samples, strict=False))
+    return add_pace_advice(summary, config, algorithm, history, samples)
 
 
 def advise(step_s, *sets, **options):
@@ -59,7 +66,7 @@ def advise(step_s, *sets, **options):
 
 
 def format_batch_advice(advice):
-    return format_pace_advice(None, advice)
+    return format_pace_advice({"batch_advice": advice})
 
 
 def test_the_lines_name_the_slow_device_and_the_sizes():
@@ -129,8 +136,8 @@ def test_the_sizes_add_neither_noise_nor_time_whatever_part_of_a_gradient_is_fix
 
 
 def test_late_ballots_are_advised_if_they_save_more():
-    summary = summarize([MIXED_S] * ROUNDS)
-    assert format_pace_advice(summary.late_advice, summary.batch_advice) == [
+    summary = summarize([MIXED_S] * MANY_ROUNDS)
+    assert format_pace_advice(summary.to_json()) == [
         "The other devices waited for pi-3, whose gradients took 3.2 times as long.",
         "To save about 56% of the time, add these keys to the topology:",
         "  quorum: {devices: 0.6, late: count}",
@@ -140,16 +147,50 @@ def test_late_ballots_are_advised_if_they_save_more():
 
 
 def test_late_ballots_are_not_advised_if_the_slow_device_has_most_data():
-    assert summarize([MIXED_S] * ROUNDS, samples=(500, 500, 500, 9000)).late_advice is None
+    assert summarize([MIXED_S] * MANY_ROUNDS, samples=(500, 500, 500, 9000)).late_advice is None
 
 
 def test_late_ballots_are_not_advised_if_the_edge_needs_all_devices():
     tree = "edges=[{name: pi, devices: 4, least: 4}]"
-    assert summarize([MIXED_S] * ROUNDS, tree).late_advice is None
+    assert summarize([MIXED_S] * MANY_ROUNDS, tree).late_advice is None
 
 
-def test_sizes_are_not_advised_if_the_weights_are_unknown():
-    assert advise(MIXED_S, samples=()) is None
+@pytest.mark.parametrize(
+    ("sets", "rounds", "samples"),
+    [
+        (["algorithm.name=hier-signsgd"], MANY_ROUNDS, (1000,) * 4),
+        (["algorithm.options.aggregation=median"], MANY_ROUNDS, (1000,) * 4),
+        (["algorithm.name=hier-sgd"], MANY_ROUNDS, ()),
+        ([], ROUNDS, (1000,) * 4),
+    ],
+    ids=str,
+)
+def test_sizes_are_advised_if_a_late_ballot_could_lose_weight(sets, rounds, samples):
+    summary = summarize([MIXED_S] * rounds, *sets, samples=samples)
+    assert summary.late_advice is None and summary.batch_advice["awaited"] == ["pi-3"]
+
+
+@pytest.mark.parametrize("samples", [(1000, 1000), ()], ids=str)
+def test_one_of_two_devices_may_be_late(samples):
+    summary = summarize([[0.02, 0.1] * 2] * MANY_ROUNDS, PAIR, samples=samples, link_s=(0,) * 4)
+    assert summary.late_advice["quorum"] == {"devices": 0.5, "late": "count"}
+
+
+def test_a_batch_is_at_most_halved_if_the_weights_are_unknown():
+    assert advise(MIXED_S, samples=())["batch_size"]["pi-3"] == 16
+
+
+@pytest.mark.parametrize(
+    "key", ["algorithm.batch_size=8", "algorithm.round_time=2s", "algorithm.participation=0.9"]
+)
+def test_a_slow_device_is_named_even_without_a_remedy(key):
+    summary = summarize([[0.02, 0.2] * 2] * ROUNDS, PAIR, key, link_s=(0,) * 4)
+    assert summary.slow_devices == {"awaited": ["pi-1"], "time_ratio": 10}
+    assert format_pace_advice(summary.to_json())[0].startswith("The other devices waited for pi-1")
+
+
+def test_no_device_is_named_if_links_take_most_of_the_time():
+    assert summarize([MIXED_S] * ROUNDS, link_s=(2,) * 4).slow_devices is None
 
 
 @pytest.mark.parametrize("sets", [[], [WAITING]])
@@ -195,4 +236,5 @@ def test_the_sizes_keep_the_variance_of_a_weighted_mean(samples):
 
 
 def test_damaged_advice_is_left_out():
-    assert format_pace_advice({"awaited": 3}, None) == format_pace_advice(0.5, {}) == []
+    assert format_pace_advice({"late_advice": {"awaited": 3}}) == []
+    assert format_pace_advice({"late_advice": 0.5, "batch_advice": {}}) == []
