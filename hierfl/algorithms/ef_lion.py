@@ -36,7 +36,6 @@ from hierfl.algorithms.aggregation import (
     DEFAULT_AGGREGATION,
     BallotAggregator,
     SliceReader,
-    check_scales,
     compute_median_of_readers,
 )
 from hierfl.algorithms.base import (
@@ -50,7 +49,7 @@ from hierfl.algorithms.base import (
     WeightedReport,
 )
 from hierfl.algorithms.hier_signsgd import TallyRound
-from hierfl.algorithms.mean import sum_weighted_reports
+from hierfl.algorithms.mean import MAX_BALLOT_MAGNITUDE, sum_weighted_reports
 from hierfl.algorithms.scaled_signs_mean import ScaledSignsMean
 from hierfl.codecs import Codec, Float32, Rounding, Sign
 from hierfl.codecs.scales import ScalesCodec
@@ -291,8 +290,8 @@ class EFLionRound(TallyRound):
         if scales_bytes or device in self._ballots:
             self._early_mean = None  # what it has added may not hold any more
         if scales_bytes:
-            check_scales(scales.decode(ballot[:scales_bytes]))
-            self._scales[device] = scales.make_slice_decoder(ballot[:scales_bytes])
+            limit = float(MAX_BALLOT_MAGNITUDE)
+            self._scales[device] = scales.decode_factors(ballot[:scales_bytes], limit)
             self._forget_derived_scales()
         elif not self._scales:
             raise PayloadError("a first ballot without scales")

@@ -20,7 +20,7 @@ def test_every_slice_of_the_scales_is_that_of_the_outer_product():
     expected = [*[means[0]] * 2, *matrix.flat, *[means[8]] * 3]
     for stop in range(18):
         for start in range(stop):
-            assert [*summary.expand_slice(means, slice(start, stop))] == expected[start:stop]
+            assert [*summary.factorize(means)(slice(start, stop))] == expected[start:stop]
 
 
 @pytest.mark.parametrize("method", AGGREGATION_METHODS)
