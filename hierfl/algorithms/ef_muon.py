@@ -5,8 +5,8 @@ spends its time on a better step. A few directions dominate the momentum of a ma
 orthogonalization, the model moves equally fast along all of them. With u' and m of `ef_lion`:
 
 Device k:   as in `ef-lion`, but each ballot has new scales S_k
-Edge q:     D = 0.85 m + 0.15 u';   m <- 0.95 m + 0.05 u'
-            each block B of 32 rows of a matrix in D becomes (B B^T)^(-1/2) B
+Edge q:     D = 0.8 m + 0.2 u';   m <- 0.95 m + 0.05 u'
+            each block B of 32 rows of a matrix in D becomes about (B B^T)^(-1/2) B
             v = sign(D), the decision
 
 A decision is still one bit for each coordinate, so the tally and the cloud are those of `ef-lion`.
@@ -41,7 +41,7 @@ class EFMuon(EFLion):
 
     lr: ClassVar[Mapping[str, float]] = {"default": 0.004}
     ballot_format = "signs"
-    beta_1 = np.float32(0.85)
+    beta_1 = np.float32(0.8)
 
     def device_state(self) -> State:
         """Return a zero error-feedback residual, float32[d]."""
@@ -55,10 +55,13 @@ class EFMuon(EFLion):
         """Orthogonalize each matrix of a step's direction, float32[d], in place.
 
         A tensor with more than two axes counts as a matrix with one row for each output channel.
+        Embeddings and last layers are matrices like all others, since sparing them gains nothing.
         """
-        for tensor in self.layout.views(direction).values():
-            if tensor.ndim > 1 and tensor.size:
-                orthogonalize_blocks(tensor.reshape(len(tensor), -1))
+        orthogonalize_blocks(
+            direction[tensor].reshape(shape)
+            for tensor, shape in zip(self.layout.slices, self.scales_codec.shapes, strict=True)
+            if shape
+        )
 
     def sizes(self) -> PayloadLengths:
         """Return the payload lengths of `ef-lion`, with the scales in each ballot."""
