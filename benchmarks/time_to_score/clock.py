@@ -17,7 +17,7 @@ from benchmarks.time_to_score.conditions import (
     Link,
     compute_gradient_s,
 )
-from benchmarks.time_to_score.recipes import LION, Recipe, make_config
+from benchmarks.time_to_score.recipes import MUON, Recipe, make_config
 from hierfl.learning.training.setup import build_flat_model, load_task_and_facts
 
 
@@ -63,7 +63,7 @@ def simulate_exchange(link: Link, size: int, work_s: Sequence[float]) -> float:
 @cache
 def count_model_bytes() -> int:
     """Return the bytes of the model in float32."""
-    config = make_config(Recipe(LION), TUNING_SEED)
+    config = make_config(Recipe(MUON), TUNING_SEED)
     return build_flat_model(config, *load_task_and_facts(config)).weights.nbytes
 
 

@@ -1,4 +1,4 @@
-"""Flower's FedAvg with server momentum, whose clients draw the minibatches of hierfl's devices."""
+"""Flower's FedAvg, with momentum or Adam at the server, on the minibatches of hierfl's devices."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from flwr.client import NumPyClient
 from flwr.common import FitIns, NDArrays, ndarrays_to_parameters
-from flwr.server.strategy import FedAvgM
+from flwr.server.strategy import FedAdam, FedAvg, FedAvgM
 
 from benchmarks.time_to_score.conditions import DEVICES
 from benchmarks.time_to_score.recipes import Recipe
@@ -20,6 +20,9 @@ from hierfl.planning.local_steps import resolve_local_steps
 from hierfl.planning.plan import make_lr_schedule
 
 LOCAL_MOMENTUM = 0.9
+
+SERVER_ADAM_TAU = 0.001
+"""The term beside the root in Adam's divisor, as Reddi et al. choose it (arXiv 2003.00295)."""
 
 
 class LocalStepsClient(NumPyClient):
@@ -56,17 +59,17 @@ class LocalStepsClient(NumPyClient):
         return [model.weights], self._trainer.examples, {"name": self._name}
 
 
-class ObservedFedAvg(FedAvgM):
+class ObservedFedAvg(FedAvg):
     """Shows each global model, and does not send the first: as in hierfl, clients build it.
 
     Args:
-        recipe: has the server's momentum.
         initial: the initial weights, float32[d].
         on_model: is called with 0 when all clients have connected, and then after each round.
+        options: the arguments of the server's optimizer, for a subclass.
     """
 
     def __init__(
-        self, recipe: Recipe, initial: np.ndarray, on_model: Callable[[int, np.ndarray], object]
+        self, initial: np.ndarray, on_model: Callable[[int, np.ndarray], object], **options: Any
     ) -> None:
         super().__init__(
             fraction_evaluate=0.0,
@@ -76,7 +79,7 @@ class ObservedFedAvg(FedAvgM):
             initial_parameters=ndarrays_to_parameters([initial]),
             on_fit_config_fn=lambda round_: {"round": round_},
             evaluate_fn=self._show_model,
-            server_momentum=recipe.momentum,
+            **options,
         )
         self._initial = initial
         self._on_model = on_model
@@ -97,3 +100,25 @@ class ObservedFedAvg(FedAvgM):
     def _show_model(self, round_: int, arrays: NDArrays, _: object) -> None:
         if round_:
             self._on_model(round_, arrays[0])
+
+
+class _ObservedFedAvgM(ObservedFedAvg, FedAvgM):
+    pass
+
+
+class _ObservedFedAdam(ObservedFedAvg, FedAdam):
+    def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
+        # Flower's FedAdam returns float64, which would double the bytes that the clients get.
+        _, metrics = super().aggregate_fit(server_round, results, failures)
+        return ndarrays_to_parameters([np.float32(self.current_weights[0])]), metrics
+
+
+def make_strategy(
+    recipe: Recipe, initial: np.ndarray, on_model: Callable[[int, np.ndarray], object]
+) -> ObservedFedAvg:
+    """Return Flower's strategy for a recipe; see `ObservedFedAvg` for the arguments."""
+    if not recipe.server_lr:
+        return _ObservedFedAvgM(initial, on_model, server_momentum=recipe.momentum)
+    return _ObservedFedAdam(
+        initial, on_model, eta=recipe.server_lr, beta_1=recipe.momentum, tau=SERVER_ADAM_TAU
+    )

@@ -19,7 +19,7 @@ from flwr.compat.server.app import start_server
 from flwr.server import Server, ServerConfig, SimpleClientManager
 
 from benchmarks.time_to_score.conditions import DEVICES, Cell
-from benchmarks.time_to_score.flower_fedavg import LocalStepsClient, ObservedFedAvg
+from benchmarks.time_to_score.flower_fedavg import LocalStepsClient, make_strategy
 from benchmarks.time_to_score.recipes import FLOWER, Recipe
 from benchmarks.time_to_score.slow_nodes import WorkMeter, meter_gradients
 from benchmarks.time_to_score.training import ModelObserver, observe_cloud
@@ -51,7 +51,7 @@ def serve_flower(
     """Run Flower's `start_server`, whose one stream is faster than Flower's engine."""
     data = load_node_data(config)
     initial = build_flat_model(config, data.task, require_facts(data)).weights
-    strategy = ObservedFedAvg(recipe, initial, on_model)
+    strategy = make_strategy(recipe, initial, on_model)
     server = Server(client_manager=SimpleClientManager(), strategy=strategy)
     # By default, a machine with two cores lets only six clients train at a time.
     server.set_max_workers(len(DEVICES))

@@ -16,7 +16,7 @@ from benchmarks.common.stored_results import Result, load_or_measure
 from benchmarks.time_to_score.conditions import DEVICES, EDGES, TUNING_SEED, USUAL_BATCH, Cell
 from benchmarks.time_to_score.links import open_wires
 from benchmarks.time_to_score.node import RUN_FILE
-from benchmarks.time_to_score.recipes import FLOWER, LION, Recipe, make_config
+from benchmarks.time_to_score.recipes import FLOWER, MUON, Recipe, make_config
 from benchmarks.time_to_score.shelf import Shelf
 from hierfl.config import CLOUD, Config
 from hierfl.deploy.launcher.local import build_node_command, run_local
@@ -69,11 +69,11 @@ class RealRunner:
         """Return this machine's CPU seconds for a gradient of the usual batch, in a real run.
 
         All runs share this figure, so a device is equally slow for all methods. The gradients of
-        `ef-lion` measure it, since they find the CPU's caches as cold as a message does.
+        `ef-muon` measure it, since they find the CPU's caches as cold as a message does.
         """
 
         def measure() -> Result:
-            recipe = Recipe(LION, batch_sizes=(USUAL_BATCH,) * len(DEVICES))
+            recipe = Recipe(MUON, batch_sizes=(USUAL_BATCH,) * len(DEVICES))
             return self._repeat_until_on_time(
                 recipe, SPEED_CELL, TUNING_SEED, SPEED_ROUNDS, math.inf
             )

@@ -17,20 +17,21 @@ from hierfl.config import Config, load_config
 from hierfl.planning.plan import resolve_config
 
 FLOWER = "flower-fedavg"
-LION = "ef-lion"
+MUON = "ef-muon"
 
 
 class Recipe(NamedTuple):
     """The settings of a run. The defaults are hierfl's, with 40 rounds.
 
     Attributes:
-        algorithm: `FLOWER` or `LION`.
+        algorithm: `FLOWER` or `MUON`.
         lr: the first rate of a cosine schedule; None: the algorithm's default.
         rounds: the length of the schedule.
         batch_sizes: the batch size of each of `DEVICES`; only `FLOWER` lets them differ.
         local_steps: with `FLOWER`, each device's gradients in a round.
         optimizer: with `FLOWER`, `sgd` or `adam`.
         momentum: with `FLOWER`, the server's momentum.
+        server_lr: with `FLOWER`, the rate of Adam at the server; 0: the server only has momentum.
         quorum: below 1, a step needs only this share of the devices, and late ballots count. What
             the run learns then depends on the devices' speeds and on the link, too.
     """
@@ -42,6 +43,7 @@ class Recipe(NamedTuple):
     local_steps: tuple[int, ...] = ()
     optimizer: str = ""
     momentum: float = 0.0
+    server_lr: float = 0.0
     quorum: float = 1.0
 
     @property
@@ -64,6 +66,8 @@ class Recipe(NamedTuple):
         if self.algorithm == FLOWER:
             parts.append(f"{_format_by_device(self.local_steps)} steps of {self.optimizer}")
             parts.append(f"momentum {self.momentum:g}")
+        if self.server_lr:
+            parts.append(f"the server's Adam at {self.server_lr:g}")
         if self.counts_late_ballots:
             parts.append(f"quorum {self.quorum:g}")
         return ", ".join(parts)
@@ -97,8 +101,8 @@ def make_config(recipe: Recipe, seed: int, sets: Sequence[str] = ()) -> Config:
     if recipe.counts_late_ballots:
         keys["quorum"] = {"devices": recipe.quorum, "late": "count"}
     if recipe.algorithm == FLOWER:
-        # With these keys and equal steps, hierfl's own FedAvg computes Flower's models, which a
-        # test checks. Unequal steps it would normalize, and Flower does not.
+        # With these keys, equal steps and no Adam at the server, hierfl's own FedAvg computes
+        # Flower's models, which a test checks. Unequal steps it would normalize, and Flower not.
         steps = dict(zip(DEVICES, recipe.local_steps, strict=True))
         options = {"local_steps": steps, "local_optimizer": recipe.optimizer}
         algorithm.update(name="hier-fedavg", edge_steps=1, options=options)

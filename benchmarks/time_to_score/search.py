@@ -24,6 +24,9 @@ BALANCES = ("work", "gradients", "batches")
 SGD_LR_FACTORS = (50, 100)
 """The rates at which SGD is tried, as multiples of Adam's."""
 
+SERVER_ADAM_LRS = (0.01, 0.03)
+"""The rates at which Adam is first tried at the server."""
+
 MAX_TRIALS = 45
 
 
@@ -31,7 +34,7 @@ class Settings(NamedTuple):
     """A point of the search, which `make_recipe` fits to a cell's devices.
 
     Attributes:
-        lr, optimizer, momentum: see `Recipe`.
+        lr, optimizer, momentum, server_lr: see `Recipe`.
         seconds: the duration of the schedule, by `estimate_round_s`.
         batch: the batch of the median device.
         local_steps: the gradients of the median device in a round.
@@ -47,6 +50,7 @@ class Settings(NamedTuple):
     optimizer: str
     momentum: float
     balance: str = "work"
+    server_lr: float = 0.0
 
 
 FIRST_SETTINGS = Settings(0.4, 91, USUAL_BATCH, 32, "sgd", 0.5, "gradients")
@@ -74,6 +78,7 @@ def make_recipe(settings: Settings, cell: Cell, other: OtherWork) -> Recipe:
         local_steps=tuple(steps for _, steps in fitted),
         optimizer=settings.optimizer,
         momentum=settings.momentum,
+        server_lr=settings.server_lr,
     )
     rounds = round(settings.seconds / estimate_round_s(recipe, cell, other))
     return recipe._replace(rounds=max(1, rounds))
@@ -116,6 +121,10 @@ def list_neighbours(settings: Settings, cell: Cell) -> Iterator[list[Settings]]:
     yield [change(seconds=seconds) for seconds in list_near_values(SCHEDULES_S, settings.seconds)]
     yield [change(batch=batch) for batch in (settings.batch * 2, settings.batch // 2) if batch]
     yield [change(momentum=near) for near in list_near_values(MOMENTA, settings.momentum)]
+    if settings.server_lr:
+        yield [change(server_lr=settings.server_lr * factor) for factor in (2, 0.5, 0)]
+    else:
+        yield [change(server_lr=rate) for rate in SERVER_ADAM_LRS]
     if settings.optimizer == "adam":
         yield [change(optimizer="sgd", lr=settings.lr * factor) for factor in SGD_LR_FACTORS]
     else:

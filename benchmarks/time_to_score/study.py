@@ -13,12 +13,12 @@ from benchmarks.common.stored_results import Result, load_or_measure
 from benchmarks.time_to_score.conditions import HEADLINE_CELL, LATE_QUORUM, TARGET_ACCURACY, Cell
 from benchmarks.time_to_score.curves import Curve
 from benchmarks.time_to_score.real_runs import RealRunner
-from benchmarks.time_to_score.recipes import LION, Recipe
+from benchmarks.time_to_score.recipes import MUON, Recipe
 from benchmarks.time_to_score.training import load_scorer, train_recipe
 from benchmarks.time_to_score.tuning import Tuner
 from hierfl.errors import RunFailed
 
-LATE_ROUNDS = 24
+LATE_ROUNDS = 12
 """The rounds with late ballots, outside the chart. A run that is not good by then is a miss."""
 
 CHART_ROUNDS = 6
@@ -29,23 +29,18 @@ class Method(Enum):
     """What is trained; the value is its heading in tables and charts."""
 
     FEDAVG = "Flower's FedAvg, tuned"
-    WAITING = "ef-lion, waits for all"
-    LATE = "ef-lion, late ballots"
+    WAITING = "ef-muon, waits for all"
+    LATE = "ef-muon, late ballots"
 
-
-MAIN_METHODS = (Method.FEDAVG, Method.WAITING, Method.LATE)
-OTHER_METHODS = (Method.FEDAVG, Method.LATE)
 
 METHODS_BY_CELL = {
-    HEADLINE_CELL: MAIN_METHODS,
-    Cell("mixed", "calm"): MAIN_METHODS,
-    Cell("equal", "noisy"): MAIN_METHODS,
-    Cell("equal", "calm"): MAIN_METHODS,
-    HEADLINE_CELL._replace(link="stalling"): OTHER_METHODS,
-    HEADLINE_CELL._replace(parent="pi"): OTHER_METHODS,
-    HEADLINE_CELL._replace(link="cable"): OTHER_METHODS,
+    HEADLINE_CELL: (Method.FEDAVG, Method.WAITING, Method.LATE),
+    HEADLINE_CELL._replace(fleet="equal"): (Method.FEDAVG, Method.WAITING),
+    HEADLINE_CELL._replace(link="stalling"): (Method.FEDAVG, Method.LATE),
+    HEADLINE_CELL._replace(parent="pi"): (Method.FEDAVG, Method.LATE),
+    HEADLINE_CELL._replace(link="cable"): (Method.FEDAVG, Method.LATE),
 }
-"""The main table's cells, and then those that differ from the headline in one condition."""
+"""The headline's cell, and those that differ from it in one condition."""
 
 
 class Row(NamedTuple):
@@ -67,12 +62,12 @@ class Study:
         self.tuner = Tuner(out, runner)
 
     def choose_recipe(self, row: Row) -> Recipe:
-        """Return a row's recipe for all seeds: FedAvg is tuned in each cell, `ef-lion` in none."""
+        """Return a row's recipe for all seeds: FedAvg is tuned in each cell, `ef-muon` in none."""
         if row.method == Method.FEDAVG:
             return self.tuner.find_best_recipe(row.cell)
         if row.method == Method.LATE:
-            return Recipe(LION, quorum=LATE_QUORUM)
-        return Recipe(LION)
+            return Recipe(MUON, quorum=LATE_QUORUM)
+        return Recipe(MUON)
 
     def measure_learning(self, recipe: Recipe, seed: int) -> Result:
         """Return the test `accuracy` after each round of a training without a network."""

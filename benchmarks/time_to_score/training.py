@@ -15,8 +15,8 @@ import torch
 from flwr.common import FitIns, ndarrays_to_parameters, parameters_to_ndarrays
 
 from benchmarks.time_to_score.conditions import DEVICES
-from benchmarks.time_to_score.flower_fedavg import LocalStepsClient, ObservedFedAvg
-from benchmarks.time_to_score.recipes import FLOWER, LION, Recipe, make_config
+from benchmarks.time_to_score.flower_fedavg import LocalStepsClient, make_strategy
+from benchmarks.time_to_score.recipes import FLOWER, MUON, Recipe, make_config
 from hierfl.cloud.training import CloudTraining
 from hierfl.cloud.views.base import View
 from hierfl.config import CLOUD, Config
@@ -36,11 +36,11 @@ class Scorer:
     """Computes the accuracy of weights on a seed's held-out samples, or on the test set."""
 
     def __init__(self, seed: int, is_test: bool) -> None:
-        config = make_config(Recipe(LION), seed)
+        config = make_config(Recipe(MUON), seed)
         data = load_node_data(config)
         facts = require_facts(data)
         if is_test:
-            whole = make_config(Recipe(LION), seed, ["data.validation=0"])
+            whole = make_config(Recipe(MUON), seed, ["data.validation=0"])
             data = load_node_data(whole)
         samples = prepare_evaluation_samples(config, data, facts)
         assert samples is not None
@@ -109,7 +109,7 @@ def train_with_flower(
     trainers = make_shared_data_trainers(config, DEVICES, data, CLOUD)
     clients = [LocalStepsClient(recipe, config, name, trainers[name]) for name in DEVICES]
     initial = trainers[DEVICES[0]].model.weights.copy()
-    strategy = ObservedFedAvg(recipe, initial, on_model)
+    strategy = make_strategy(recipe, initial, on_model)
     parameters: Any = ndarrays_to_parameters([initial])
     for round_ in range(1, recipe.rounds + 1):
         request = FitIns(parameters, {"round": round_})

@@ -253,3 +253,15 @@ def test_both_kinds_of_fedavg_learn_the_same(optimizer, lr):
         recipe, config, data, lambda round_, weights: flowers.update({round_: weights})
     )
     assert np.linalg.norm(ours[3] - flowers[3]) < 0.01 * np.linalg.norm(ours[3] - ours[0])
+
+
+@pytest.mark.medium
+def test_adam_at_the_server_moves_weights_by_about_its_rate_and_sends_float32():
+    recipe = Recipe(FLOWER, 0.4, 2, local_steps=(8,) * 8, optimizer="sgd", server_lr=0.0001)
+    config = make_config(recipe, 1, ["data.dataset=digits", "model=mlp"])
+    models = {}
+    train_with_flower(
+        recipe, config, load_node_data(config), lambda round_, new: models.update({round_: new})
+    )
+    assert models[2].dtype == np.float32
+    assert 0.00003 < abs(models[2] - models[1]).max() < 0.0002
