@@ -76,7 +76,7 @@ class HostListing:
         )
         self.paths: dict[str, ListedPath] = {}
         for line in remote.read_output(script, encode_paths(singles)).split("\0")[:-1]:
-            kind, mode, owner, group, time, path = line.split(" ", 5)
+            kind, mode, owner, group, time, path = line.split(":", 5)
             self.paths[path] = ListedPath(kind, int(mode, 8), owner, group, float(time))
         self._children = defaultdict[str, list[str]](list)
         for path in sorted(self.paths.keys() - {"/"}):

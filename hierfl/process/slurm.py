@@ -161,7 +161,9 @@ def list_job_machines() -> list[SlurmMachine]:
             )
     nodes = os.environ["SLURM_JOB_NODELIST"]
     lines = _run_scontrol("--all", "--oneliner", "show", "node", nodes).splitlines()
-    node_fields = [dict(re.findall(r"\b(NodeName|NodeAddr|State)=(\S+)", line)) for line in lines]
+    # The first match counts, since free text such as `Reason` and `Comment` comes later.
+    field_pattern = re.compile(r"\b(NodeName|NodeAddr|State)=(\S+)")
+    node_fields = [dict(reversed(field_pattern.findall(line))) for line in lines]
     gres_by_machine = _read_gres_by_machine()
     machines = []
     for node, cores in zip(node_fields, list_cores_per_machine(), strict=True):

@@ -167,7 +167,7 @@ def _locate_git_folder(top: Path) -> Path:
 
 
 def _locate_global_excludes(top: Path) -> Path:
-    if configured := _ask_git(top, "config", "--path", "core.excludesFile").strip():
+    if configured := _ask_git(top, "config", "-z", "--path", "core.excludesFile").rstrip("\0"):
         return top / configured
     settings = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
     return Path(settings, "git/ignore")

@@ -1,8 +1,9 @@
 #!/bin/sh
-# Lists paths for `HostListing`. Each ends with a zero byte: `TYPE MODE OWNER GROUP TIME PATH`.
+# Lists paths for `HostListing`. Each ends with a zero byte: `TYPE:MODE:OWNER:GROUP:TIME:PATH`.
+# The name of a user or a group can have spaces, but no colon.
 # Arguments: pairs of a depth and a folder whose content is listed. Input: single paths to list.
 set -eu
-format='%y %m %u %g %T@ %p\0'
+format='%y:%m:%u:%g:%T@:%p\0'
 cd /
 
 # A path that is missing, or that a node replaces meanwhile, is no error.

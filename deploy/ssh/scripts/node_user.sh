@@ -10,7 +10,7 @@ create_user() {
 # lacks_firmware_group USER: whether this is a Raspberry Pi whose sensors the user cannot read.
 lacks_firmware_group() {
   stat -c %G /dev/vcio_gencmd /dev/vcio 2>/dev/null | grep -qx video &&
-    ! id -nG "$1" 2>/dev/null | tr ' ' '\n' | grep -qx video
+    ! id -nGz "$1" 2>/dev/null | grep -qxz video
 }
 
 # prepare_user USER HOME

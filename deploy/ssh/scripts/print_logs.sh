@@ -26,7 +26,10 @@ trap 'exit 0' PIPE HUP TERM
 pipes=$(mktemp -d)
 for service; do
   mkfifo "$pipes/log"
-  journalctl --unit "$service" --lines "$lines" --no-pager --output cat --follow > "$pipes/log" &
+  # Since systemd 250, --follow hides earlier boots. Some versions lift that only for --merge, and
+  # others refuse --merge unless --boot=all comes after --follow.
+  journalctl --unit "$service" --lines "$lines" --no-pager --output cat \
+    --follow --merge --boot=all > "$pipes/log" &
   followers="$followers $!"
   exec 3< "$pipes/log"
   label_lines "$service" <&3 &

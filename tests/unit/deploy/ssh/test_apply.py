@@ -220,7 +220,10 @@ def test_on_a_pi_the_user_joins_the_group_of_its_sensors(
     put_program(tmp_path, "stat", on_a_pi)
     assert "hierfl-device@pi restarted" in told(host)
     assert (tmp_path / "usermod.log").read_text() == "--append --groups video nobody\n"
-    put_program(tmp_path, "id", 'if [ "$1" = -nG ]; then echo nogroup video; else echo 0; fi')
+    groups = 'if [ "$1" = -nGz ]; then printf "%s\\0" {}; else echo 0; fi'
+    put_program(tmp_path, "id", groups.format("nogroup 'video editors'"))
+    assert "hierfl-device@pi restarted" in told(host)
+    put_program(tmp_path, "id", groups.format("nogroup video"))
     assert told(host) == ["nothing to change"]
 
 

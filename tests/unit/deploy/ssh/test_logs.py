@@ -30,7 +30,7 @@ def test_no_follower_stays_on_a_machine_when_nobody_reads(shelf, tmp_path) -> No
     with subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, text=True) as shell:
         lines = filter(str.strip, shell.stdout)
         assert sorted([next(lines), next(lines)]) == [
-            f"{name} --unit {name} --lines 3 --no-pager --output cat --follow\n"
+            f"{name} --unit {name} --lines 3 --no-pager --output cat --follow --merge --boot=all\n"
             for name in ("a.service", "b.service")
         ]
     for pid in (tmp_path / "pids").read_text().split():

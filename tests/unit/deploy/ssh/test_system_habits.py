@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from hierfl.deploy.ssh.host_listing import HostListing
 from hierfl.deploy.ssh.installation import install_package
+from hierfl.deploy.ssh.machine_record import MachineRecord
 from hierfl.deploy.ssh.package import InstallPackage
 from hierfl.deploy.ssh.scripts import group_lines
 from hierfl.deploy.ssh.ssh import SSH_OPTIONS, RemoteShell, SudoRefused
@@ -156,6 +158,24 @@ def test_an_installation_ends(host, uutils, tmp_path) -> None:
     install_package(RemoteShell(host, None), host.paths, package, print)
     assert (tmp_path / "venv/installed").read_text().strip() == package.compute_fingerprint()
     assert (tmp_path / "venv/package/a.whl").read_bytes() == b"wheel"
+
+
+# -- names with spaces -----------------------------------------------------------------------------
+
+
+def test_users_groups_and_files_may_have_spaces(host, tmp_path) -> None:
+    """Active Directory's usual group is `domain users`."""
+    rename = "s/%u/ada lovelace/; s/%g/domain users/"
+    write_program(
+        tmp_path / "bin/find",
+        f'for word; do shift; set -- "$@" "$(printf %s "$word" | sed "{rename}")"; done\n'
+        f'exec {shutil.which("find")} "$@"',
+    )
+    file = Path(host.paths.config, "notes: 1 2")
+    file.parent.mkdir(exist_ok=True)
+    file.touch()
+    listed = HostListing(RemoteShell(host, None), host.paths, MachineRecord()).paths[str(file)]
+    assert (listed.owner, listed.group) == ("ada lovelace", "domain users")
 
 
 # -- line breaks that are no line feed -------------------------------------------------------------
