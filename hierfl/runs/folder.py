@@ -120,7 +120,7 @@ def claim_run_folder(
                 _store_config(config, folder / RunFiles.CONFIG)
             else:
                 refuse_existing_results(folder, resume)
-                _write_config(config, folder / RunFiles.CONFIG, source)
+                _write_config(config, folder / RunFiles.CONFIG, source, may_renew=not launched)
             messages = check_resumable(config, folder, nodes, accept_loss) if resume else []
             is_trained = resume and has_trained_checkpoint(folder)
             if is_trained:
@@ -416,10 +416,11 @@ def _store_config(config: Config, file: Path, release: str = __version__) -> Non
     replace_file(file, text.encode(), mode=choose_file_mode(config))
 
 
-def _write_config(config: Config, file: Path, source: Path | None) -> None:
+def _write_config(config: Config, file: Path, source: Path | None, *, may_renew: bool) -> None:
     """Write the configuration; if the file exists, check that it is of the same run.
 
-    Addresses, timeouts and other keys that can differ between nodes may have changed since.
+    Addresses, timeouts and other keys that can differ between nodes may have changed since. With
+    `may_renew`, the file gets their new values if no round has ended with the former ones.
     """
     if not file.exists():
         _store_config(config, file)
@@ -434,6 +435,10 @@ def _write_config(config: Config, file: Path, source: Path | None) -> None:
             "Give another folder; or, to resume the run in this folder, start the node with that "
             "file.",
         )
+    if may_renew and is_failed_start(file.parent):
+        # The checkpoints have the first model, whatever `start_from` says now.
+        renewed = config.model_copy(update={"start_from": load_config(file).start_from})
+        _store_config(renewed, file, read_run_release(file.parent))
 
 
 def is_run_finished(config: Config, folder: Path) -> bool:
