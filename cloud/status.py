@@ -113,6 +113,7 @@ def _build_status(state: RunState) -> dict[str, Any]:
         "rounds": state.config.algorithm.rounds,
         "share": round(state.progress_fraction, 3),
         "figures": figures_text(last.figures) + last.coverage_gap if last else "",
+        "figures_round": last.round if last else None,
         "awaited": [*state.awaited, *replies],
         "edges": _list_node_states(state.nodes[CLOUD]),
         **({"missed_rounds": dict(missed), "absences": absences} if missed else {}),

@@ -14,6 +14,7 @@ from hierfl.deploy.ssh.host_risks import build_risk_script, read_host_risks
 from hierfl.deploy.ssh.machine_owner import MachineOwner, list_owner_arguments
 from hierfl.deploy.ssh.scripts import build_script_call, group_lines
 from hierfl.deploy.ssh.ssh import RemoteShell
+from hierfl.errors import ConfigError
 
 
 class HostFacts:
@@ -36,7 +37,8 @@ class HostFacts:
         runs_folder: the run folder of the cloud's unit; "": there is none.
         unit_fingerprints: unit -> the fingerprint with which it was started; "" if the unit was
             stopped or has failed permanently.
-        exited_units: the units whose node has exited at the end of a run.
+        exited_units: the units whose node has exited at the end of a run, or with an error after
+            which systemd does not restart it.
 
     Raises:
         RunFailed: if the host cannot be reached.
@@ -67,7 +69,8 @@ class HostFacts:
         self.unit_fingerprints = _index_by_last_word(lines_by_kind["started"])
         exit_codes = _index_by_last_word(lines_by_kind["ended"])
         self.unit_fingerprints |= {unit: "" for unit, code in exit_codes.items() if code != "0"}
-        self.exited_units = {unit for unit, code in exit_codes.items() if code == "0"}
+        final_codes = ("0", str(ConfigError.exit_code))
+        self.exited_units = {unit for unit, code in exit_codes.items() if code in final_codes}
 
     def has_content(self, entry: HostFileEntry) -> bool:
         """Return whether the host has a desired file's content, with whatever mode and owner."""

@@ -70,10 +70,10 @@ def check_cloud_is_up(deployment: Deployment, cloud: UnitState) -> None:
 
 
 def start_exited_nodes(deployment: Deployment, facts: Mapping[RemoteShell, HostFacts]) -> None:
-    """Start the devices that have exited after an earlier run, and missed this run's start."""
+    """Start the nodes that have exited after an earlier run, or whose error may be corrected."""
 
     def start(remote: RemoteShell, host: InventoryHost) -> None:
-        units = list_host_units(deployment.config, host)
+        units = [unit for unit in list_host_units(deployment.config, host) if unit.role != "cloud"]
         exited = [unit.service for unit in units if unit.name in facts[remote].exited_units]
         if exited:
             remote.run_as_root(f"systemctl start {' '.join(exited)}")

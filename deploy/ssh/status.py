@@ -15,7 +15,7 @@ from hierfl.deploy.ssh.survey import survey_deployment
 from hierfl.errors import HierflError
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.adaptation_record import parse_adaptation_record
-from hierfl.runs.status import describe_progress
+from hierfl.runs.status import describe_figures, describe_progress
 from hierfl.runs.strict_json import dump_strict_json
 from hierfl.units import format_time
 
@@ -94,8 +94,9 @@ def describe_run(run: Mapping[str, Any]) -> str:
     if run["state"] != "finished" and not run.get("training"):
         progress = ", before its first round"
     # The figures of a finished run's last round need not describe the model in use.
-    figures = run.get("figures") if run["state"] == "running" else ""
-    return f"{number}{run['state']}{progress}" + (f", {figures}" if figures else "")
+    if run["state"] == "running" and run.get("figures"):
+        progress += f", {describe_figures(run)}"
+    return f"{number}{run['state']}{progress}"
 
 
 def _describe_model(model: Mapping[str, Any]) -> Iterator[str]:

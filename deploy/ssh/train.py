@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -13,6 +14,7 @@ from hierfl.deploy.ssh.deployment import Deployment
 from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.hub import Hub
 from hierfl.deploy.ssh.installed_differences import InstalledFederation
+from hierfl.deploy.ssh.node_failures import NodeFailureWatch, can_train_without
 from hierfl.deploy.ssh.run_start import check_cloud_is_up, request_run, start_exited_nodes
 from hierfl.deploy.ssh.ssh import HostUnreachable
 from hierfl.deploy.ssh.survey import (
@@ -25,7 +27,8 @@ from hierfl.quoting import escape_unprintable
 from hierfl.runs.result_warnings import WARNING_PREFIX, list_result_warnings
 from hierfl.runs.results import read_summary
 from hierfl.runs.run_request import find_last_finished_number
-from hierfl.runs.status import describe_progress
+from hierfl.runs.status import describe_figures, describe_progress
+from hierfl.units import join_names
 
 _CTRL_C_NOTE = "Ctrl-C stops only the watching."
 
@@ -78,7 +81,8 @@ def train_now(
                 start_exited_nodes(deployment, installed.facts)
         again = f"The run goes on. To follow it again: {deployment.format_command('train')}"
         try:
-            hub.watch(progress.update)
+            with NodeFailureWatch(deployment) as nodes:
+                hub.watch(lambda cloud, runs: progress.update(cloud, runs, nodes))
             runs = hub.survey()[1]
         except KeyboardInterrupt:
             print(f"\nOnly the watching has stopped. {again}", file=sys.stderr, flush=True)
@@ -108,25 +112,53 @@ class RunProgress:
         self._surveys_since_failure = 0
         self._shown_lines = set[str]()
 
-    def update(self, cloud: UnitState, runs: HubRuns) -> bool:
+    def update(self, cloud: UnitState, runs: HubRuns, nodes: NodeFailureWatch) -> bool:
         """Print the new lines of progress; return whether the run is finished.
 
         Raises:
-            HierflError: if the run or the cloud has failed.
+            HierflError: if the run, the cloud, or nodes that the run needs have failed.
         """
         if self.find_result(runs) is not None:
             return True
         for line in _describe_progress(runs):
-            if line not in self._shown_lines:
-                self._shown_lines.add(line)
-                print(escape_unprintable(self._deployment.fill_in_commands(line)), flush=True)
+            self._print_once(line)
         self._check_for_failure(cloud, runs)
+        nodes.note_runs(runs)
+        self._check_nodes(nodes)
         return False
 
     def find_result(self, runs: HubRuns) -> Path | None:
         """Return the folder of the run that is followed, once that run is finished."""
         later = (run for run in runs.finished if (runs.get_number(run) or 1) > self._after_run)
         return next(later, None)
+
+    def _print_once(self, line: str) -> None:
+        if line not in self._shown_lines:
+            self._shown_lines.add(line)
+            print(escape_unprintable(self._deployment.fill_in_commands(line)), flush=True)
+
+    def _check_nodes(self, nodes: NodeFailureWatch) -> None:
+        """Raise the error of failed nodes that the run needs; name those that it can do without."""
+        deployment = self._deployment
+        failures = nodes.failures
+        names_by_cause = defaultdict[str, list[str]](list)
+        for unit, state in failures.items():
+            names_by_cause[state.cause or "see the log"].append(unit.node)
+        failed = {name for unit in failures for name in unit.identities}
+        if can_train_without(deployment.config, failed):
+            for cause, names in names_by_cause.items():
+                problem = cause.partition("\n")[0]
+                self._print_once(f"the run can go on, but {join_names(names)} failed: {problem}")
+            return
+        cause, names = next(iter(names_by_cause.items()))
+        problem, _, advice = deployment.fill_in_commands(cause).partition("\n")
+        problem = f"the run cannot go on, since {join_names(names)} failed: {problem}"
+        if others := [unit.node for unit in failures if unit.node not in names]:
+            advice += f"\n{join_names(others)} failed too."
+        advice += f"\nSee the state of all nodes: {deployment.format_command('status')}"
+        if all(state.exit_code == ConfigError.exit_code for state in failures.values()):
+            raise ConfigError("", problem, advice.strip())
+        raise RunFailed(problem, advice.strip())
 
     def _check_for_failure(self, cloud: UnitState, runs: HubRuns) -> None:
         self._restarts = min(self._restarts, cloud.restarts)  # a restart by hand resets the count
@@ -153,7 +185,7 @@ def _describe_progress(runs: HubRuns) -> Iterator[str]:
         number = runs.get_number(runs.unfinished)
         run = "" if number is None else f"run {number}: "
         progress = describe_progress({**status, "state": "running"})
-        yield f"{run}{progress}  {status['figures']}".rstrip()
+        yield f"{run}{progress}  {describe_figures(status)}".rstrip()
         yield from (f"waiting for {line}" for line in status.get("awaited", ()))
     elif pause := runs.read_pause():
         # Nodes connect anew before each run.

@@ -61,6 +61,7 @@ class _RunStatusSchema(BaseModel):
     round: int
     rounds: int
     figures: str
+    figures_round: int | None = None
     written: Annotated[float, Field(allow_inf_nan=False)]
     edges: list[_EdgeStatusSchema | _NodeStatusSchema]
     awaited: list[str] = []
@@ -186,7 +187,7 @@ def format_status(status: dict[str, Any], now: float | None = None) -> list[str]
     worse = status.get("worse_than_former")
     # The figures of a model that has forgotten something would look better than the one in use.
     if status["figures"] and not (isinstance(worse, dict) and worse.get("reason")):
-        head += f", {status['figures']}"
+        head += f", {describe_figures(status)}"
     output = [head]
     output += _describe_failure(status)
     output += [str(absences)] if (absences := status.get("absences")) else []
@@ -233,6 +234,14 @@ def describe_progress(status: Mapping[str, Any]) -> str:
     if status["state"] == "finished":
         return f"{format_count(status.get('messages_down') or 0, 'message')}, no rounds of training"
     return "not begun"
+
+
+def describe_figures(status: Mapping[str, Any]) -> str:
+    """Return the last metrics of a status, with their round if the run has gone on since."""
+    figures: str = status["figures"]
+    if status.get("figures_round") in (None, status["round"]):
+        return figures
+    return f"{figures} after round {status['figures_round']}"
 
 
 def _describe_staleness(status: dict[str, Any], now: float) -> Iterator[str]:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from hierfl.deploy.ssh import survey
+from hierfl.deploy.ssh import node_failures, survey
 from hierfl.deploy.ssh.train import RunProgress
 from hierfl.runs.locks import hold_lock
 from hierfl.runs.run_request import RunRequest, read_run_request, take_accepted_loss
@@ -89,6 +89,66 @@ def test_a_wrong_configuration_has_its_exit_code(shelf, play, hierfl) -> None:
     play(lambda: shelf.set_unit("hub", "hierfl-cloud", log, **failed))
     done = hierfl(*TRAIN)
     assert done.code == 2 and "start_from: is no model\n  Give another." in done.err
+
+
+def test_a_score_of_an_earlier_round_names_that_round(trained, play, hierfl) -> None:
+    run = trained.begin_run(2)
+    trained.write_status(2, 12, figures_round=11)
+    play(lambda: trained.finish_run(2, describe_model("b", "a")))
+    with hold_lock(run / ".lock", "the run"):
+        for command in (("deploy", "status", "tree.yaml"), ("status", str(run)), TRAIN):
+            assert "accuracy 50.00% after round 11" in hierfl(*command).out
+
+
+def fail_device(shelf, name: str, **properties: object) -> None:
+    log = "error: /srv/rows: there is no such folder\n  Copy it.\nFailed with result 'exit-code'."
+    failed = {"ActiveState": "failed", "Result": "exit-code", "ExecMainStatus": 2}
+    shelf.set_unit(name, f"hierfl-device@{name}", log, **failed | properties)
+
+
+@pytest.fixture
+def hurried(play, monkeypatch) -> None:
+    monkeypatch.setattr(node_failures, "ASKING_INTERVAL_S", 0.01)
+
+
+def test_a_needed_device_that_fails_again_ends_the_command(shelf, hurried, hierfl) -> None:
+    shelf.run_once_only()
+    fail_device(shelf, "pi-2")
+    with hold_lock(shelf.begin_run(".") / ".lock", "the run"):
+        done = hierfl(*TRAIN)
+    assert done.code == 2
+    assert "since pi-2 failed: /srv/rows: there is no such folder\n  Copy it." in done.err
+    assert shelf.read_systemctl_calls("pi-2") == ["start hierfl-device@pi-2.service"]
+
+
+def test_a_device_that_keeps_failing_ends_the_command(shelf, hurried, hierfl) -> None:
+    shelf.run_once_only()
+    fail_device(shelf, "pi-2", ActiveState="activating", SubState="auto-restart", ExecMainStatus=1)
+    count_restart = 'echo >> "$PI/restarts"; echo "NRestarts=$(wc -l < "$PI/restarts")"'
+    write_program(
+        shelf.folder / "pi-2/bin/systemctl",
+        f'{shelf.folder}/bin/systemctl "$@"\ncase "$*" in *NRestarts*) {count_restart} ;; esac',
+    )
+    with hold_lock(shelf.begin_run(".") / ".lock", "the run"):
+        done = hierfl(*TRAIN)
+    assert done.code == 1 and "since pi-2 failed: /srv/rows" in done.err
+
+
+def test_a_device_that_the_run_can_spare_is_only_named(shelf, hurried, hierfl, monkeypatch) -> None:
+    print_once = RunProgress._print_once
+
+    def finish_after_the_line(progress: RunProgress, line: str) -> None:
+        print_once(progress, line)
+        if "pi-2 failed" in line:
+            shelf.finish_run(1, describe_model("a"))
+
+    monkeypatch.setattr(RunProgress, "_print_once", finish_after_the_line)
+    fail_device(shelf, "pi-2")
+    run = shelf.begin_run(1)
+    shelf.write_status(1, 3, absent={"pi-2": ""})
+    with hold_lock(run / ".lock", "the run"):
+        done = hierfl(*TRAIN)
+    assert done.code == 0 and "the run can go on, but pi-2 failed: /srv/rows" in done.out
 
 
 def test_ctrl_c_stops_only_the_watching(trained, play, hierfl) -> None:
