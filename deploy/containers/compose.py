@@ -34,6 +34,7 @@ from hierfl.deploy.containers.project import (
     list_real_boards,
 )
 from hierfl.deploy.containers.setup_service import DOWNLOAD_NETWORK, build_setup_service
+from hierfl.deploy.name_check import check_learning_names
 from hierfl.errors import ConfigError
 from hierfl.planning.plan import resolve_config
 from hierfl.process.compose_origin import (
@@ -110,6 +111,7 @@ def render_compose_file(
     if config.app is not None:
         read_topology_app(config, runs_here=False)  # raises if Flower would refuse the app
     project = ComposeProject(config, topology, overrides)
+    check_learning_names(config)
     if project.creates_certs:
         check_certificate_names(config)
     image = f"${{HIERFL_IMAGE:-{IMAGE_NAME}}}" if build is None else IMAGE_NAME

@@ -14,11 +14,13 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.addresses import is_loopback, split_address
 from hierfl.config.boards import list_boards, list_gateways
 from hierfl.config.reach import EdgeReach
+from hierfl.deploy.name_check import check_learning_names
 from hierfl.deploy.ssh.apply import HostUpdate, LineReporter
 from hierfl.deploy.ssh.deployment import UNKNOWN_ARGUMENTS, Deployment
 from hierfl.deploy.ssh.desired_state import DesiredHostState
 from hierfl.deploy.ssh.federation_state import compute_desired_states, read_encoder_files
 from hierfl.deploy.ssh.host_code import HostCode
+from hierfl.deploy.ssh.host_data import describe_host_data
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost, read_inventory
 from hierfl.deploy.ssh.package import (
     InstallPackage,
@@ -140,12 +142,15 @@ class HostFleet:
             units: whether to show each file, and the units in full.
 
         Raises:
-            ConfigError: if one of the given files cannot be read, or requirements conflict.
+            ConfigError: if a name in the topology is mistyped, one of the given files cannot be
+                read, or requirements conflict.
         """
+        check_learning_names(self._config)
         package = self._prepare_package(wheel, constraints)
         what = str(wheel) if wheel else "the running version of hierfl"
         for remote, desired in self._hosts.items():
-            print("\n".join(_describe_host(remote, desired, what, units)), end="\n\n")
+            lines = _describe_host(self._config, remote, desired, what, units)
+            print("\n".join(lines), end="\n\n")
         if units:
             print("\n".join(_describe_unit_files(self._hosts.values())), end="\n\n")
         self._print_other_files()
@@ -167,8 +172,10 @@ class HostFleet:
             adopts: see `HostUpdate`.
 
         Raises:
+            ConfigError: as `print_desired_state`, before any host is contacted.
             RunFailed: if it failed on some hosts.
         """
+        check_learning_names(self._config)
         self._print_other_files()
         built = self.lock_package(wheel, constraints)
         self.add_encoder_files()
@@ -275,11 +282,12 @@ def _print_versions(package: InstallPackage | None) -> None:
 
 
 def _describe_host(
-    remote: RemoteShell, desired: DesiredHostState, package: str, files: bool
+    config: Config, remote: RemoteShell, desired: DesiredHostState, package: str, files: bool
 ) -> Iterator[str]:
     """Yield lines that describe the desired state of a host.
 
     Args:
+        config: the configuration.
         remote: the connection to the host.
         desired: the host's desired state.
         package: a description of the wheel.
@@ -302,9 +310,7 @@ def _describe_host(
     if desired.encoder is not None:
         yield f"  the files of the encoder {desired.encoder}"
     yield f"  user {host.user}"
-    if desired.app_folders:
-        data = host.data or host.paths.data
-        yield f"  the app works in {host.paths.work}/NODE, where `data` leads to {data}"
+    yield from (f"  {escape_unprintable(line)}" for line in describe_host_data(config, desired))
     contents = [entry.content for entry in desired.entries if entry.content is not None]
     yield f"  {format_count(len(contents), 'file')}, {format_bytes(sum(map(len, contents)))}"
     for entry in desired.entries if files else ():

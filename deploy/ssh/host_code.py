@@ -230,14 +230,14 @@ def _describe_common_folder(config: Config, host: InventoryHost) -> Iterator[str
     """Yield warnings if a host's `data` replaces several folders of the topology's `data.root`."""
     if host.data is None or host.copy_data or config.app is not None or not config.data.is_own:
         return
+    on_host = replace_config_values(config, {"data.root": Path(host.data)})
     devices = [
         node for node in list_host_nodes(config, host) if config.tree.roles[node] == "device"
     ]
-    if len({*map(config.data_root, devices)}) > 1:
+    if len({*map(config.data_root, devices)}) > len({*map(on_host.data_root, devices)}):
         yield (
             f"warning: {join_names(devices)} all get the folder {host.data} on {host.name}. To "
-            "give each its own, remove this host's `data`: data.root then leads to their folders, "
-            f"relative to {host.paths.state}"
+            "give each its own, put {name} into this host's `data`"
         )
     test_folder = config.data_root(CLOUD)
     is_given = test_folder not in map(config.data_root, devices)

@@ -56,6 +56,16 @@ HostPath = Annotated[
 ]
 """A path on a host, without characters that a shell or systemd would interpret."""
 
+HostDataPath = Annotated[
+    str,
+    AfterValidator(lambda path: path.rstrip("/")),
+    _make_pattern_validator(
+        r"(/(?!\.\.?(/|$))([A-Za-z0-9._+-]|\{(name|edge|role)\})+)+",
+        "an absolute path on the host, of letters, digits and ._+- only, or {name}, {edge}, {role}",
+    ),
+]
+"""A `HostPath` that may have the placeholders of `data.root`."""
+
 SshDestination = Annotated[
     str,
     _make_pattern_validator(
@@ -139,10 +149,11 @@ class InventoryHost(ConfigSection):
     ssh if they are set. `nodes` has names of nodes, or of processes in the topology's `hosts`. If
     it is empty, the nodes that ran there are removed. Nodes run as `user`, which is created if
     missing. `python` is an interpreter that has hierfl already; null: a venv is created. `memory`
-    is systemd's MemoryMax for each node. `data` is the folder of its data; null: the topology's
-    `data.root`, relative to `paths.state`, or `data` in `paths.state`. `page` is the address at
-    which the cloud serves the live page; null: it has none. With `copy_data`, runs with `--hosts`
-    read a copy of its nodes' data on this machine, instead of `data`.
+    is systemd's MemoryMax for each node. `data` is the folder of its data, with the placeholders of
+    `data.root`; null: the topology's `data.root`, relative to `paths.state`, or `data` in
+    `paths.state`. `page` is the address at which the cloud serves the live page; null: it has none.
+    With `copy_data`, runs with `--hosts` read a copy of its nodes' data on this machine, instead of
+    `data`.
     """
 
     name: NodeName
@@ -153,7 +164,7 @@ class InventoryHost(ConfigSection):
     nodes: tuple[NodeName, ...]
     python: HostPath | None = None
     memory: MemoryLimit = "1G"
-    data: HostPath | None = None
+    data: HostDataPath | None = None
     copy_data: Bool = False
     page: Address | None = None
     paths: HostPaths = HostPaths()
@@ -214,6 +225,13 @@ class HostInventory(ConfigSection):
                 "node",
                 [(key, node) for key, name in placed for node in list_process_nodes(config, name)],
             )
+        has_app = any(config.app is not None for config in configs)
+        for i, host in enumerate(self.hosts):
+            if has_app and "{" in (host.data or ""):
+                raise make_validation_error(
+                    f"hosts.{i}.data: all nodes of a Flower app see this folder as `data`; give "
+                    'the folder above, and a path such as "data/{name}" in app.node_config'
+                )
         return self
 
     @property

@@ -26,6 +26,7 @@ from hierfl.config import CLOUD, Config
 from hierfl.config.conflicts import check_conflicts
 from hierfl.config.features import RunMode
 from hierfl.deploy.launcher.ending import format_way_on
+from hierfl.deploy.name_check import check_learning_names
 from hierfl.deploy.ssh.fleet import LINKS_WARNING, HostFleet, has_link_limits
 from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.inventory import HostInventory, InventoryHost, read_inventory
@@ -203,6 +204,7 @@ class HostRunner:
             if "__main__:" in config.to_yaml():
                 problem = "code that this script or notebook defines cannot run on other machines"
                 raise ConfigError("--hosts", problem, "Move it into a module.")
+            check_learning_names(config)
         inventory = self._inventory or read_inventory(self._file, *runs.values())
         self._inventory = inventory
         earlier = {folder: read_host_record(folder) for folder in self._list_folders()}

@@ -185,7 +185,8 @@ def _build_user_model(
         return _build_user_model(name, options, remaining, seed)
 
 
-def _build_builtin_model(name: str, options: dict[str, Any], shapes: ModelShapes) -> nn.Module:
+def find_builtin_model(name: str, options: Iterable[str]) -> Callable[..., nn.Module]:
+    """Return the builder of a built-in model; raise ConfigError for an unknown name or option."""
     if name not in BUILTIN_MODELS:
         raise make_unknown_name_error(
             MODEL_KEY, "model", name, BUILTIN_MODELS, "my_package.nets:build"
@@ -201,6 +202,11 @@ def _build_builtin_model(name: str, options: dict[str, Any], shapes: ModelShapes
                 else f"it has {', '.join(option_names) or 'none'}"
             )
             raise ConfigError(f"{MODEL_KEY}.{name}.{option}", "there is no such option", hint)
+    return builder
+
+
+def _build_builtin_model(name: str, options: dict[str, Any], shapes: ModelShapes) -> nn.Module:
+    builder = find_builtin_model(name, options)
     try:
         return builder(shapes, **options)
     except (TypeError, ValueError, ArithmeticError, RuntimeError, AssertionError) as error:

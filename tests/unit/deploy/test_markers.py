@@ -76,7 +76,8 @@ def project(layout, place, hierfl, tmp_path, monkeypatch) -> Iterator[MarkedProj
 @each_project
 def test_deploy(project, layout, capsys) -> None:
     # Unlike a built-in reader, a loader may look for a node's data beside itself.
-    config = load_config(project.topology, [] if project.is_app else ["data.dataset=marked:load"])
+    # Any function of the user's will do, since no data are loaded.
+    config = load_config(project.topology, [] if project.is_app else ["data.dataset=marked:build"])
     fleet = HostFleet(config, project.hosts, topology=project.topology)
     kinds = ["key", "settings"]
     if layout not in ("flat", "app"):

@@ -222,7 +222,7 @@ def test_containers_get_the_code_and_each_its_own_data(folder: Path) -> None:
     put(
         folder,
         {
-            "task.py": "import pkg",
+            "task.py": "from pkg import Mine",
             "pkg/__init__.py": "",
             "tree.yaml": "task: task:Mine\ndata: {root: 'data/{name}', partition: {kind: own}}\n"
             "edges: [{name: e, devices: [d, f]}]\n",

@@ -120,7 +120,7 @@ def test_other_training_needs_only_a_new_run(compose, key):
     ],
 )
 def test_a_change_of_who_gets_a_file_is_noticed(compose, keys, old, new, setting):
-    Path("own.py").touch()
+    Path("own.py").write_text("Net = load = print")
     TOPOLOGY.write_text(EDGES + keys)
     compose()
     assert find_refusal((EDGES + keys).replace(old, new)).message.endswith(f"topology's {setting}")

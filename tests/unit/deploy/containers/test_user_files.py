@@ -75,6 +75,7 @@ def test_a_node_finds_only_its_own_data_in_the_code():
     touch("orchard/__init__.py", "orchard/data/a/cat/1.png", "orchard/data/b/cat/2.png")
     Path("orchard/data/a/dog").mkdir()
     Path("orchard/plugins").mkdir()
+    Path("orchard/__init__.py").write_text("load = print")
     data = {"root": "orchard/data/{name}", "dataset": "orchard:load", "partition": {"kind": "own"}}
     services = render_services(data=data)
     own = {"__init__.py", "data/a/cat/1.png", "data/a/dog"}
@@ -94,6 +95,7 @@ def test_the_cloud_has_no_data_if_its_folder_has_only_those_of_edges():
 
 def test_many_files_among_the_code_are_one_mount():
     touch("orchard/__init__.py", *(f"orchard/icons/{number}.png" for number in range(101)))
+    Path("orchard/__init__.py").write_text("build = print")
     mount = "./orchard/icons:/code/orchard/icons:ro"
     assert mount in render_services(model="orchard:build")["a"]["volumes"]
     touch("orchard/icons/.env")

@@ -10,7 +10,7 @@ from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.inventory import read_inventory
 
 FILES = {
-    "ward/__init__.py": "",
+    "ward/__init__.py": "net = load = print",
     "ward/words.txt": "common words",
     "ward/data/east/a/rows.csv": "rows of a",
     "ward/data/east/b/rows.csv": "rows of b",

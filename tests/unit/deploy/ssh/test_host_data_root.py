@@ -11,7 +11,7 @@ from hierfl.deploy.ssh.trials.runner import HostRunner
 from tests.support.samples.marked_projects import write_files
 
 FILES = {
-    "ward/__init__.py": "",
+    "ward/__init__.py": "load = print",
     "ward/data/a/rows.csv": "rows of a",
     "ward/data/b/rows.csv": "rows of b",
     "hosts.yaml": """

@@ -305,12 +305,12 @@ def test_ignored_links_are_named_once(hierfl, lab: Path) -> None:
 
 @needs_root
 def test_a_run_that_resumes_with_other_code_says_so(hierfl, lab: Path) -> None:
-    Path("resumed_net.py").write_text("ACTIVATION = 'relu'\n")
+    Path("resumed_net.py").write_text("build = 'relu'\n")
     command = ("run", "tree.yaml", "--set", "model=resumed_net:build", "--out", "one", *HOSTS)
     (lab / "fails-one").touch()
     assert hierfl(*command).code == 1
     (lab / "fails-one").unlink()
-    Path("resumed_net.py").write_text("ACTIVATION = 'tanh'\n")
+    Path("resumed_net.py").write_text("build = 'tanh'\n")
     assert "the code has changed since this run began (resumed_net.py)" in hierfl(*command).err
     assert json.loads(Path("one/code.json").read_text())["changed_on_resume"] == ["resumed_net.py"]
 
