@@ -68,7 +68,7 @@ class NodeFailureWatch(PeriodicThread):
             [*units_by_host],
             lambda remote: survey_host(remote, self._hosts[remote], units_by_host[remote]),
         )
-        failures = {}
+        failures: dict[SystemdUnit, UnitState] = {}
         for answer in answers.values():
             if isinstance(answer, HostSurvey):
                 failures |= {
