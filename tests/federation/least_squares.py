@@ -27,6 +27,7 @@ TWO_EDGES = "edges=[{name: east, devices: [a, b, c, d]}, {name: west, devices: [
 REGION = """edges=[{name: north, rounds: 2, edges: [{name: east, devices: [a, b, c, d]},
                                                    {name: west, devices: [e, f]}]},
                    {name: south, rounds: 2, edges: [{name: far, devices: [g]}]}]"""
+MATRIX = (f"model={__name__}:build_matrix", f"data.dataset={__name__}:load_for_matrix")
 LATE = ("speeds={'*': 1s, d: 2.9s}", "quorum={devices: 0.6, late: count}")
 
 
@@ -64,7 +65,37 @@ def build():
     return Slopes()
 
 
-def fit_exactly(names):
+@cache
+def make_matrix_samples(name):
+    """Return a device's inputs with three targets, each with the slopes in another order."""
+    inputs, targets = make_samples(name)
+    slopes = DEVICES[name][1]
+    others = [inputs @ np.roll(slopes, shift) / (1 + shift) for shift in (1, 2)]
+    return inputs, np.column_stack([targets, *others])
+
+
+def load_for_matrix(name):
+    samples = make_matrix_samples(name if name in DEVICES else "a")
+    inputs, targets = (torch.tensor(part).float() for part in samples)
+    return (inputs, targets), (-inputs, -targets)
+
+
+class SlopeMatrix(nn.Module):
+    """A linear model with three outputs, whose weights `ef-muon` treats as a matrix."""
+
+    def __init__(self):
+        super().__init__()
+        self.slopes = nn.Parameter(torch.zeros(3, 3))
+
+    def forward(self, inputs):
+        return inputs @ self.slopes
+
+
+def build_matrix():
+    return SlopeMatrix()
+
+
+def fit_exactly(names, make_samples=make_samples):
     """Return NumPy's least-squares fit of the samples of these devices."""
     inputs, targets = (np.concatenate(part) for part in zip(*map(make_samples, names), strict=True))
     return np.linalg.lstsq(inputs, targets, rcond=None)[0]

@@ -22,6 +22,7 @@ from hierfl.algorithms.aggregation import (
 from hierfl.algorithms.base import Algorithm, EdgeRound, Settings, Step
 from hierfl.algorithms.ef_fedavg import EFFedAvg
 from hierfl.algorithms.ef_lion import EFLion
+from hierfl.algorithms.ef_muon import EFMuon
 from hierfl.algorithms.ef_signsgd import EFSignSGD
 from hierfl.config import load_config
 from hierfl.errors import ConfigError, PayloadError
@@ -33,7 +34,11 @@ from tests.federation.toy import LAYOUT, toy
 D = LAYOUT.d
 WIDE = Layout(("w",), ((40, 50),))
 AT = Step(1, "edge", 1, 1, np.float32(0))
-SCALED: dict[str, type[EFLion | EFSignSGD]] = {"ef-lion": EFLion, "ef-signsgd": EFSignSGD}
+SCALED: dict[str, type[EFLion | EFSignSGD]] = {
+    "ef-muon": EFMuon,
+    "ef-lion": EFLion,
+    "ef-signsgd": EFSignSGD,
+}
 matrices = hnp.arrays(
     np.float32,
     st.tuples(st.integers(1, 20), st.integers(1, 40)),
@@ -184,7 +189,7 @@ def test_a_cluster_with_unequal_samples_is_weighted_in_a_mean_and_not_in_a_media
 @pytest.mark.parametrize("way", AGGREGATION_METHODS)
 def test_all_learn_where_nobody_lies(name: str, way: str) -> None:
     sets = [f"algorithm.name={name}", f"algorithm.options.aggregation={way}"]
-    lr = {"ef-lion": 0.05, "ef-signsgd": 0.3}[name]
+    lr = {"ef-muon": 0.05, "ef-lion": 0.05, "ef-signsgd": 0.3}[name]
     federation = toy([*sets, "algorithm.rounds=10", "algorithm.edge_steps=3", f"algorithm.lr={lr}"])
     start = np.abs(federation.strategy.base - 0.5).mean()
     federation.run()

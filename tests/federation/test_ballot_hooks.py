@@ -143,7 +143,12 @@ def test_floats_with_bit_errors_are_clipped():
 @pytest.mark.medium
 @pytest.mark.parametrize(
     "feature",
-    ["overlap.rounds=1", "algorithm.participation=0.5", "algorithm.lr_factors={bias: 2}"],
+    [
+        "overlap.rounds=1",
+        "algorithm.participation=0.5",
+        "algorithm.lr_factors={bias: 2}",
+        "algorithm.name=ef-muon",
+    ],
 )
 def test_both_hooks_work_with_other_features(feature):
     hooks = ["channel={kind: errors, bit_error_rate: 0.1, ballot_loss: 0.2}"]

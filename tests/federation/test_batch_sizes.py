@@ -67,7 +67,7 @@ def run_own(out, *sets):
         ["algorithm.name=hier-signsgd", "hosts={both: [east-0, east-1]}"],
         ["algorithm.name=dc-hier-signsgd"],
         ["algorithm.name=hier-fedavg", "algorithm.options={local_steps: 2}"],
-        ["algorithm.name=ef-lion", "mobility={probability: 0.5}"],
+        ["algorithm.name=ef-muon", "mobility={probability: 0.5}"],
         ["algorithm.name=ef-fedavg", "adapt={steps: 2, alone: true}"],
     ],
     ids=" ".join,

@@ -21,7 +21,7 @@ ROUNDS = 6
 OWN_DATA = (
     f"data={{dataset: '{__name__}:load', partition: {{kind: own}}}}",
     "model=linear",
-    "algorithm.name=ef-lion",
+    "algorithm.name=ef-muon",
     f"algorithm.rounds={ROUNDS}",
 )
 ONE_EDGE = ("edges=[{name: e, devices: [a, b, c, d]}]", "quorum.devices=0.6")

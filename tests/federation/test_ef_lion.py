@@ -32,10 +32,16 @@ def test_plain_voting_misses_the_global_optimum_of_opposed_clusters() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "sets", [[], ["algorithm.options.correction_bits=1"], ["algorithm.participation=0.5"]]
+    ("name", "sets"),
+    [
+        ("ef-lion", []),
+        ("ef-muon", []),
+        ("ef-muon", ["algorithm.options.correction_bits=1"]),
+        ("ef-muon", ["algorithm.participation=0.5"]),
+    ],
 )
-def test_opposed_clusters_settle_at_the_global_optimum(sets: list[str]) -> None:
-    assert distance("ef-lion", 0.01, sets=sets) < 0.15 * START
+def test_opposed_clusters_settle_at_the_global_optimum(name: str, sets: list[str]) -> None:
+    assert distance(name, 0.01, sets=sets) < 0.15 * START
 
 
 @pytest.mark.medium

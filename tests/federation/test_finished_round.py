@@ -14,7 +14,7 @@ from hierfl.protocol.messages import BaseAck, Report
 from hierfl.rounds.finished_round import FinishedRound
 from tests.federation.toy import Toy, toy
 
-KEYS = ["algorithm.name=ef-lion", "quorum={devices: 0.6, late: count}"]
+KEYS = ["algorithm.name=ef-muon", "quorum={devices: 0.6, late: count}"]
 REGION = "edges=[{name: north, rounds: 2, edges: [{name: east, devices: 3}]}]"
 SELECTION = [
     "algorithm.selection=tests.federation.own_selections:highest_loss",

@@ -29,7 +29,7 @@ DEVICES = {
 }
 """Each device's number of samples, and the slope that its targets have."""
 
-RATES = {"ef-lion": 0.01, "ef-signsgd": 0.02, "ef-fedavg": 0.01}
+RATES = {"ef-muon": 0.01, "ef-signsgd": 0.02, "ef-fedavg": 0.01}
 TOLERANCE = 0.1
 """Ten steps of Lion, which its momentum needs to turn; equal devices end far away."""
 
@@ -82,7 +82,7 @@ def list_settings(names):
 def train(folder, algorithm, names, *sets):
     settings = f"algorithm={{name: {algorithm}, lr: {RATES[algorithm]}, batch_size: 128}}"
     # With or without masks, Lion needs longer to settle between edges whose data disagree.
-    rounds = 60 if algorithm == "ef-lion" else 15
+    rounds = 60 if algorithm == "ef-muon" else 15
     length = (f"algorithm.rounds={rounds}", "algorithm.edge_steps=12")
     run(folder, *list_settings(names), settings, *length, *sets)
     return {name: array.item() for name, array in load_file(folder / "model.safetensors").items()}

@@ -12,10 +12,12 @@ import pytest
 from tests.federation.least_squares import (
     DEVICES,
     LATE,
+    MATRIX,
     ONE_EDGE,
     REGION,
     TWO_EDGES,
     fit_exactly,
+    make_matrix_samples,
     train,
 )
 from tests.support.suite.expected_warnings import allow_warnings
@@ -29,6 +31,7 @@ LION_LAG_STEPS = 10
 """Lion's direction has 0.9 of its momentum, so it turns about ten steps after its gradient."""
 
 RATES = {
+    "ef-muon": 0.01,
     "ef-lion": 0.01,
     "hier-sgd": 0.02,
     "ef-signsgd": 0.02,
@@ -37,12 +40,13 @@ RATES = {
     "ef-fedavg": 0.005,
 }
 LOCAL_STEPS = 2
-SUMMED = ("ef-lion", "ef-signsgd", "ef-fedavg")
+WITH_LION_STEPS = ("ef-muon", "ef-lion")
+SUMMED = (*WITH_LION_STEPS, "ef-signsgd", "ef-fedavg")
 WITH_LOCAL_STEPS = ("hier-fedavg", "ef-fedavg")
 
 
 def compute_tolerance(name):
-    if name == "ef-lion":
+    if name in WITH_LION_STEPS:
         return LION_LAG_STEPS * RATES[name]
     # The outer momentum of 0.5 doubles a step of ef-fedavg.
     steps = {"hier-fedavg": LOCAL_STEPS, "ef-fedavg": 2 * LOCAL_STEPS}.get(name, 1)
@@ -50,7 +54,7 @@ def compute_tolerance(name):
 
 
 def list_settings(name):
-    rounds = 40 if name == "ef-lion" else 20
+    rounds = 40 if name in WITH_LION_STEPS else 20
     sets = [f"algorithm.name={name}", f"algorithm.lr={RATES[name]}", f"algorithm.rounds={rounds}"]
     sets.append("algorithm.edge_steps=15")
     if name in WITH_LOCAL_STEPS:
@@ -95,9 +99,10 @@ def test_late_ballots_at_one_of_two_edges(tmp_path, name):
 @pytest.mark.parametrize(
     ("name", "setting"),
     [
-        ("ef-lion", "algorithm.round_time=20s"),
+        ("ef-muon", "algorithm.round_time=20s"),
         ("hier-sgd", "algorithm.schedule=constant"),
-        ("ef-lion", "algorithm.schedule=constant"),
+        ("ef-muon", "algorithm.schedule=constant"),
+        ("ef-muon", "speeds.d=6.9s"),
         ("ef-lion", "speeds.d=6.9s"),
         ("hier-sgd", "speeds.d=6.9s"),
     ],
@@ -122,7 +127,7 @@ def test_sampled_devices_share_their_round_by_their_samples(tmp_path, name):
     """As in FedAvg, a round's shares are those among its participants."""
     fits = [fit_exactly(leave_one_out(round_)) for round_ in range(4)]
     sets = [f"algorithm.selection={__name__}:leave_one_out", "algorithm.rounds=100"]
-    sets.append(f"algorithm.edge_steps={6 if name == 'ef-lion' else 3}")
+    sets.append(f"algorithm.edge_steps={6 if name in WITH_LION_STEPS else 3}")
     check_fit(tmp_path, name, "abcd", ONE_EDGE, *sets, expected=np.mean(fits, axis=0))
 
 
@@ -145,6 +150,22 @@ def test_secure_sums(tmp_path, name):
     check_fit(tmp_path, name, DEVICES, TWO_EDGES, "privacy.kind=secure-sum")
 
 
+@pytest.mark.some(1)
+@pytest.mark.parametrize(
+    ("devices", "sets"),
+    [
+        ("abcd", [ONE_EDGE]),
+        (DEVICES, [TWO_EDGES, *LATE]),
+        (DEVICES, [REGION]),
+        (DEVICES, [TWO_EDGES, "privacy.kind=secure-sum"]),
+    ],
+    ids=["one edge", "late ballots", "regions", "secure sums"],
+)
+def test_orthogonalized_steps_end_at_the_fit_of_a_matrix(tmp_path, devices, sets):
+    expected = fit_exactly(devices, make_matrix_samples)
+    check_fit(tmp_path, "ef-muon", devices, *MATRIX, *sets, expected=expected)
+
+
 def test_a_majority_vote_finds_the_median_of_the_devices_fits(tmp_path):
     rate = 0.02
     sets = ["algorithm.name=hier-signsgd", f"algorithm.lr={rate}", "algorithm.momentum=0"]
@@ -163,7 +184,7 @@ def test_a_majority_vote_finds_the_median_of_the_devices_fits(tmp_path):
         "{name: distributed-lion-mean}",
         "{name: hier-fedavg}",
         "{name: ef-fedavg}",
-        "{name: ef-lion, options: {aggregation: trust}}",
+        "{name: ef-muon, options: {aggregation: trust}}",
     ],
 )
 @allow_warnings("little say")

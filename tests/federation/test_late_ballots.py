@@ -32,7 +32,7 @@ STEPS = 6
 WAITING = (
     f"data={{dataset: '{__name__}:load', partition: {{kind: own}}, standardize: none}}",
     f"model={__name__}:build_linear",
-    f"algorithm={{name: ef-lion, rounds: {ROUNDS}, edge_steps: {STEPS}}}",
+    f"algorithm={{name: ef-muon, rounds: {ROUNDS}, edge_steps: {STEPS}}}",
     "edges=[{name: e, devices: [a, b, c, d]}]",
     "speeds={'*': 1s, d: 2.5s}",
 )
@@ -124,7 +124,8 @@ def test_equal_devices_give_the_model_of_a_run_that_waits(tmp_path):
     assert model(run(tmp_path / "a", *LATE, equal)) == model(run(tmp_path / "b", *WAITING, equal))
 
 
-def test_the_edge_adds_each_ballot_that_error_feedback_has_sent_once(tmp_path, monkeypatch):
+@pytest.mark.parametrize("name", ["ef-muon", "ef-lion"])
+def test_the_edge_adds_each_ballot_that_error_feedback_has_sent_once(tmp_path, monkeypatch, name):
     sent = defaultdict(list)
     added = defaultdict(list)
     make_ballot = EFLion.ballot
@@ -140,7 +141,7 @@ def test_the_edge_adds_each_ballot_that_error_feedback_has_sent_once(tmp_path, m
 
     monkeypatch.setattr(EFLion, "ballot", note_sent)
     monkeypatch.setattr(EFLionRound, "add", note_added)
-    run(tmp_path, *LATE, "speeds={'*': 1s, d: 4.5s}")
+    run(tmp_path, *LATE, "speeds={'*': 1s, d: 4.5s}", f"algorithm.name={name}")
     assert added == sent
     assert len(sent[3]) == 2 * ROUNDS
 
@@ -208,7 +209,9 @@ def test_a_step_waits_for_a_ballot_if_its_quorum_has_abstained(tmp_path):
 
 
 @pytest.mark.some(2)
-@pytest.mark.parametrize("name", sorted(BUILT_IN_ALGORITHMS, key="ef-lion".__ne__))
+@pytest.mark.parametrize(
+    "name", sorted(BUILT_IN_ALGORITHMS, key=lambda name: name not in ("ef-muon", "ef-lion"))
+)
 def test_each_algorithm_counts_late_ballots_and_is_replayed(tmp_path, capsys, name):
     result = run(tmp_path, *LATE, f"algorithm.name={name}")
     assert all(record.late_ballots for record in read_records(tmp_path).values())

@@ -167,7 +167,7 @@ def test_a_batch_without_labels_is_a_step_with_the_gradient_0(sets, steps):
     assert [result.loss for result in federation.results] == [7.0] * 3
 
 
-@pytest.mark.parametrize("sets", [["algorithm.name=ef-lion", "uplink.codec=null"], [MASKED]])
+@pytest.mark.parametrize("sets", [["algorithm.name=ef-muon", "uplink.codec=null"], [MASKED]])
 def test_votes_go_on_if_no_device_has_a_label_in_a_step(sets):
     sets = ["uplink.codec=null", *sets]
     _, faults = make_exact_toy(sets, lambda call: call in (1, 4)).run()

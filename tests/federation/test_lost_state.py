@@ -34,7 +34,7 @@ from hierfl.runs.resume import find_lost_states
 from tests.federation.crashing_nodes import RUN, SETS, TREE, _context
 from tests.federation.toy import LAYOUT, ToyTrainer, cloud_rounds, schedule, toy_device
 
-CONFIG = resolve_config(load_config(None, [*SETS, "algorithm.name=ef-lion", "algorithm.rounds=3"]))
+CONFIG = resolve_config(load_config(None, [*SETS, "algorithm.name=ef-muon", "algorithm.rounds=3"]))
 PLAN = make_plan(CONFIG, LAYOUT, 0)
 NODES = [*TREE, *(name for members in TREE.values() for name in members)]
 

@@ -56,7 +56,7 @@ def nest_regions(outer: int, inner: int) -> str:
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("algorithm", ["hier-signsgd", "ef-lion"])
+@pytest.mark.parametrize("algorithm", ["hier-signsgd", "ef-muon"])
 @pytest.mark.parametrize("keeps_best", [False, True])
 @pytest.mark.parametrize(("outer", "inner"), [(1, 1), (2, 1), (1, 2), (2, 3)])
 def test_all_devices_end_with_the_clouds_model_and_the_bytes_are_as_planned(
@@ -100,7 +100,7 @@ def train_on_different_optima(region_rounds: int | None, edge_rounds: int, *sets
         north = {"name": "north", "rounds": region_rounds, "edges": edges[:2]}
         south = {"name": "south", "rounds": region_rounds, "edges": edges[2:4]}
         edges = [north, south, edges[4]]
-    keys = ["name=ef-lion", "lr=0.01", f"rounds={edge_rounds // (region_rounds or 1)}"]
+    keys = ["name=ef-muon", "lr=0.01", f"rounds={edge_rounds // (region_rounds or 1)}"]
     sets = (*(f"algorithm.{key}" for key in keys), f"edges={json.dumps(edges)}", *sets)
     federation = toy(sets, targets=targets)
     federation.run()

@@ -50,7 +50,7 @@ def test_an_edge_takes_one_step_however_slow_it_is(tmp_path: Path) -> None:
     "sets",
     [
         [],
-        ["algorithm.name=ef-lion", "algorithm.weight_decay=0.1"],
+        ["algorithm.name=ef-muon", "algorithm.weight_decay=0.1"],
         ["algorithm.name=dc-hier-signsgd"],
         ["overlap.rounds=1"],
         ["edges=[{name: north, rounds: 2, edges: [{name: a, devices: 1}]}, {name: b, devices: 1}]"],
@@ -76,7 +76,7 @@ def test_a_fast_edge_does_not_pull_further() -> None:
 
 
 @pytest.mark.some(1)
-@pytest.mark.parametrize("name", ["sparse-signsgd", "signsgd-fv", "ef-lion"])
+@pytest.mark.parametrize("name", ["sparse-signsgd", "signsgd-fv", "ef-muon"])
 def test_a_run_in_real_time_is_replayed_from_its_record(
     tmp_path: Path, name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -33,7 +33,7 @@ from tests.federation.crashing_nodes import MOMENTS, run
 from tests.federation.toy import LAYOUT, MASKED, TARGETS, Toy, ToyModel, toy, toy_device
 from tests.support.suite.effort import cases
 
-FEEDBACK = {"ef-lion", "ef-signsgd", "ef-fedavg"}
+FEEDBACK = {"ef-muon", "ef-lion", "ef-signsgd", "ef-fedavg"}
 """Their ballots have another form; see tests/unit/algorithms/test_common_scales.py."""
 SUITABLE = [
     "hier-signsgd",
@@ -96,6 +96,15 @@ def test_an_edge_that_counts_gets_the_same_counts(name: str) -> None:
 NOISE = ["privacy={kind: secure-sum, epsilon: 8, delta: 1e-5, noise_multiplier: 1}"]
 
 
+@pytest.mark.some(2)
+@pytest.mark.parametrize("name", sorted(FEEDBACK))
+def test_the_bytes_of_integer_ballots_are_as_planned(name: str) -> None:
+    masked = toy([f"algorithm.name={name}", MASKED])
+    masked.run()
+    planned = forecast_traffic(masked.config, masked.plan).sum_payload_bytes()
+    assert masked.traffic.count_by_link("payload")["device_up"] == planned["device_up"]
+
+
 @pytest.mark.medium
 @pytest.mark.parametrize("sets", [[], ["overlap.rounds=1"], ["quorum.devices=0.5"]])
 def test_crashes_show_no_vote_and_change_no_bit(
@@ -122,7 +131,7 @@ def test_crashes_show_no_vote_and_change_no_bit(
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("sets", [["algorithm.name=ef-lion", MASKED], NOISE])
+@pytest.mark.parametrize("sets", [["algorithm.name=ef-muon", MASKED], NOISE])
 def test_a_crash_changes_no_bit_of_other_ballots_either(sets: list[str]) -> None:
     sets, found = ["edges.0.devices=3", "edges.1.devices=4", *sets], set()
     for machine, crashes in (

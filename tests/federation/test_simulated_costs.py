@@ -60,7 +60,7 @@ def test_the_clock_and_the_plan_follow_the_formula(tmp_path, algorithm, kbit, de
 @pytest.mark.parametrize(
     "sets",
     [
-        ["algorithm.name=ef-lion", "hosts={pc: [a-0, a-1, b-0]}"],
+        ["algorithm.name=ef-muon", "hosts={pc: [a-0, a-1, b-0]}"],
         pytest.param(["algorithm.name=dc-hier-signsgd"], marks=SLOW),
         pytest.param(["algorithm.name=ef-fedavg", "algorithm.participation=0.5"], marks=SLOW),
         pytest.param(["algorithm.edge_steps=1", "links.device.loss=0.2"], marks=SLOW),

@@ -165,7 +165,7 @@ def test_minimums_do_not_change_a_run_without_faults(tmp_path):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("algorithm", ["hier-signsgd", "ef-lion"])
+@pytest.mark.parametrize("algorithm", ["hier-signsgd", "ef-lion", "ef-muon"])
 @pytest.mark.parametrize("steps", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_a_device_that_was_slow_for_a_while_votes_again(
     tmp_path, monkeypatch, capsys, algorithm, steps

@@ -10,7 +10,7 @@ from tests.federation.byzantine_device import changed, of_acks, other_device
 from tests.federation.toy import Toy, toy
 
 HALF = {"east-0": 100, "east-1": 100, "east-2": 100, "west-0": 100, "west-1": 100, "west-2": 100}
-ALGORITHMS = ["hier-signsgd", "dc-hier-signsgd", "hier-fedavg", "ef-lion", "hier-sgd", "ef-fedavg"]
+ALGORITHMS = ["hier-signsgd", "dc-hier-signsgd", "hier-fedavg", "ef-muon", "hier-sgd", "ef-fedavg"]
 OPEN_EDGES = "edges=[{name: east, devices: 3, least: 2}, {name: west, devices: 3}]"
 
 
@@ -51,7 +51,7 @@ def test_fedavg_finds_the_mean_of_all_samples(edges: str, limit: str | int, coun
 def test_masked_ballots_carry_the_weight_of_a_large_device() -> None:
     """Its ballots are 12 times the cluster's mean, and have 21 levels."""
     keys = ["edges=[{name: e, devices: 12}]", "privacy.kind=secure-sum", "downlink.codec=float32"]
-    keys.append("algorithm={name: ef-lion, lr: 0.1, rounds: 12, edge_steps: 8}")
+    keys.append("algorithm={name: ef-muon, lr: 0.1, rounds: 12, edge_steps: 8}")
     small = [f"e-{i}" for i in range(1, 12)]
     targets = {"e-0": 1.0, **dict.fromkeys(small, 3.0)}
     run = toy(keys, targets=targets, examples={"e-0": 50_000, **dict.fromkeys(small, 5)})
@@ -69,7 +69,7 @@ def test_an_inflated_sample_count_is_capped_at_a_multiple_of_the_others(algorith
     believed.run()
     honest = federation(algorithm, HALF, OPEN_EDGES)
     honest.run()
-    if algorithm != "ef-lion":  # there a device weighs what it sends itself
+    if algorithm != "ef-muon":  # there a device weighs what it sends itself
         np.testing.assert_array_equal(thief.strategy.base, believed.strategy.base)
     if algorithm in ("hier-fedavg", "hier-sgd"):
         assert not np.array_equal(thief.strategy.base, honest.strategy.base)

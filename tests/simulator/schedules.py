@@ -165,7 +165,7 @@ def _draw_card_schedule(seed: int) -> Schedule:
         {},
         {"edges": [region]},
         {"overlap": {"rounds": 1}, "data": {"partition": {"kind": "iid"}}},
-        {"evaluate": _KEEP_BEST, "algorithm": {**algorithm, "name": "ef-lion"}},
+        {"evaluate": _KEEP_BEST, "algorithm": {**algorithm, "name": "ef-muon"}},
         {"algorithm": {**algorithm, "participation": 0.5}},
         {"algorithm": {**algorithm, "name": "dc-hier-signsgd"}},
         {"algorithm": {**algorithm, "name": "hier-sgd"}},
@@ -197,7 +197,7 @@ def _draw_late_schedule(seed: int) -> Schedule:
     draw = random.Random(seed)
     edges = [make_edge("east", draw.choice([3, 4])), make_edge("west", draw.choice([1, 3]))]
     # With such small batches, one device's state changes the decisions.
-    name = draw.choice(["ef-lion", "hier-signsgd"])
+    name = draw.choice(["ef-muon", "hier-signsgd"])
     algorithm = {"name": name, "lr": 0.3, "batch_size": 1, "edge_steps": draw.choice([2, 5, 8])}
     features = [
         {},
@@ -231,7 +231,7 @@ def _draw_kill_schedule(seed: int) -> Schedule:
     """Return a federation of unequal edges and devices, of which some are killed."""
     draw = random.Random(seed)
     edges = [make_edge("east", 3), make_edge("west", draw.choice([1, 3]))]
-    name = draw.choice(["ef-lion", "ef-lion", "hier-signsgd", "dc-hier-signsgd"])
+    name = draw.choice(["ef-lion", "ef-muon", "hier-signsgd", "dc-hier-signsgd"])
     algorithm = {"name": name, "lr": 0.3, "batch_size": 1, "edge_steps": draw.choice([3, 6])}
     region = {"name": "region", "edges": edges, "rounds": draw.choice([1, 2])}
     timed = {**algorithm, "round_time": "3s"}
@@ -281,7 +281,7 @@ def _draw_project_keys(draw: random.Random, topology: dict[str, Any]) -> dict[st
     """Return what `hierfl init` writes besides the tree."""
     evaluate = {**_KEEP_BEST, "every": draw.choice([1, 1, 2])}
     # `replay` refuses an ef- algorithm with secure sums.
-    name = "hier-signsgd" if "privacy" in topology else "ef-lion"
+    name = "hier-signsgd" if "privacy" in topology else "ef-muon"
     # The seed and the high learning rate let each round be the best one in some schedules.
     keys = {
         "seed": draw.randrange(100),

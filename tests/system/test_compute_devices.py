@@ -36,7 +36,7 @@ def processor(request: pytest.FixtureRequest) -> str:
     [
         ("hier-signsgd", "cnn"),
         ("hier-signsgd", "tests.support.samples.recurrent:build"),
-        ("ef-lion", "mlp"),
+        ("ef-muon", "mlp"),
         ("hier-sgd", "mlp"),
     ],
 )

@@ -33,7 +33,7 @@ pytestmark = [
 TOPOLOGY = """
 model: linear
 data: {dataset: "tiny:load"}
-algorithm: {name: ef-lion, rounds: 40, edge_steps: 4}
+algorithm: {name: ef-muon, rounds: 40, edge_steps: 4}
 failover: {after: 2}
 cloud: {address: PORT}
 edges:

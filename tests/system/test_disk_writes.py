@@ -37,7 +37,7 @@ EDGES = "[{name: east, devices: [pump]}]"
         *(
             pytest.param(settings, marks=pytest.mark.slow)
             for settings in (
-                ["algorithm.name=ef-lion", f"edges=[{{name: north, rounds: 2, edges: {EDGES}}}]"],
+                ["algorithm.name=ef-muon", f"edges=[{{name: north, rounds: 2, edges: {EDGES}}}]"],
                 ["algorithm.name=hier-sgd", "overlap.rounds=1"],
             )
         ),

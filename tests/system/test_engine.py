@@ -246,7 +246,7 @@ def test_a_warm_start_with_a_part_of_the_devices_has_the_same_bits(
     first = tmp_path / "first"
     in_memory(TINY, first)
     again = TINY | {
-        "algorithm.name": "ef-lion",
+        "algorithm.name": "ef-muon",
         "algorithm.participation": 0.5,
         "start_from": str(first / "model.safetensors"),
     }

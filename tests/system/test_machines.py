@@ -133,7 +133,7 @@ def test_a_slow_machines_late_ballots_count(lab: Lab, tmp_path: Path) -> None:
     federation = Federation(lab, tmp_path, placed, python=PYTHON)
     late = yaml.safe_load(TOPOLOGY)
     federation.tree |= {key: late[key] for key in ("task", "quorum")}
-    federation.tree["algorithm"] = {"name": "ef-lion", "rounds": 4, "edge_steps": 10}
+    federation.tree["algorithm"] = {"name": "ef-muon", "rounds": 4, "edge_steps": 10}
     federation.tree["edges"][0]["devices"] = late["edges"][0]["devices"]
     federation.write()
     (tmp_path / "sleeping.py").write_text(ALWAYS_SLEEPING_TASK)

@@ -19,7 +19,7 @@ SETS = [
     *TINY_DATA,
     "model=mlp",
     "algorithm.batch_size=8",
-    "algorithm.name=ef-lion",
+    "algorithm.name=ef-muon",
     "algorithm.edge_steps=4",
     f"algorithm.rounds={ROUNDS}",
     "edges.0.devices=1",

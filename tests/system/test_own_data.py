@@ -132,7 +132,7 @@ def test_statistics_that_are_only_sums_lead_to_the_same_bits(moment: str, tmp_pa
         "edges.0.devices=3",
         "edges.1.devices=3",
         "privacy.kind=secure-sum",
-        "algorithm.name=ef-lion",
+        "algorithm.name=ef-muon",
         "data.standardize=federation",
     ]
     hashes = set()

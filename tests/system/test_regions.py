@@ -24,7 +24,7 @@ SETS = [
     *TINY_DATA,
     "model=mlp",
     "algorithm.batch_size=8",
-    "algorithm.name=ef-lion",
+    "algorithm.name=ef-muon",
     "algorithm.edge_steps=4",
     f"algorithm.rounds={ROUNDS}",
     EDGES,

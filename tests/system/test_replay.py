@@ -138,7 +138,7 @@ def test_a_kill_after_a_report_repeats_no_round(
 ) -> None:
     (tmp_path / "held.py").write_text(HELD_TASK)
     out = tmp_path / "run"
-    common = [f"edges=[{EAST}, {WEST}]", "task=held:HeldTask", "algorithm.name=ef-lion"]
+    common = [f"edges=[{EAST}, {WEST}]", "task=held:HeldTask", "algorithm.name=ef-muon"]
     options = [f"--set={key}" for key in (*common, "algorithm.rounds=12", *keys)]
     reporter = killed.replace("cloud", "east")
     words = " cloud " if killed == "cloud" else f"--name {killed} "
@@ -207,7 +207,7 @@ def test_a_run_in_which_an_edge_was_stopped(tmp_path: Path) -> None:
     sets = [
         *TINY,
         "--set",
-        "algorithm.name=ef-lion",
+        "algorithm.name=ef-muon",
         "--set",
         "algorithm.rounds=100",
         "--set",

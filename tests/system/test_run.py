@@ -193,7 +193,7 @@ NESTED_REGIONS = f"edges=[{{name: land, rounds: 2, edges: [{REGION}, {PLAIN_REGI
         ["overlap.rounds=1"],
         [f"edges=[{REGION}, {{name: south, devices: 1}}]"],
         [NESTED_REGIONS],
-        ["algorithm.name=ef-lion", NESTED_REGIONS],
+        ["algorithm.name=ef-muon", NESTED_REGIONS],
         ["algorithm.name=tally-corrected", NESTED_REGIONS],
         ["algorithm.name=tally-corrected", "evaluate.keep_best=true", NESTED_REGIONS],
     ],

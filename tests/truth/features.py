@@ -170,7 +170,7 @@ FEATURES = {
         }
     ),
     "algorithm": Feature(
-        make_choice("algorithm.name", "hier-signsgd", "ef-lion", "hier-sgd", "ef-fedavg").values
+        make_choice("algorithm.name", "hier-signsgd", "ef-muon", "hier-sgd", "ef-fedavg").values
         | {"metered": METERED}
     ),
     # With `forecast`, the target of `problems.py` also depends on its own past.

@@ -47,7 +47,7 @@ BASE_KEYS = {
 
 LEARNING_RATES = {
     "hier-signsgd": 0.01,
-    "ef-lion": 0.01,
+    "ef-muon": 0.01,
     "hier-sgd": 0.1,
     "ef-fedavg": 0.1,
     "metered": 0.006,
@@ -131,6 +131,8 @@ def make_topology(problem: Problem, folder: Path, boards: Sequence[str] = ()) ->
     if boards:
         edges[0].get("edges", edges)[0]["gateway"] = {"devices": [*boards]}
         dotted["runtime"] = "process"
+        if case["algorithm"] == "ef-muon":  # boards have its predecessor
+            dotted["algorithm.name"] = "ef-lion"
     return hierfl.Topology(nest_keys(dotted, case["reader"]))
 
 

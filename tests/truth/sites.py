@@ -47,7 +47,7 @@ def make_site_topology(
             "partition": {"kind": "own"},
             "validation": 0.2,
         },
-        algorithm={"name": "ef-lion", "lr": 0.01, "rounds": 5, "edge_steps": 20},
+        algorithm={"name": "ef-muon", "lr": 0.01, "rounds": 5, "edge_steps": 20},
         adapt={"steps": 100},
         edges=[{"name": "house", "devices": [*devices]}],
     )

@@ -155,7 +155,7 @@ def test_compare_has_the_scores_of_alone_and_pooled(tmp_path):
     devices = draw_devices(weights, 2000)
     topology = make_site_topology(tmp_path, devices)
     out = tmp_path / "runs"
-    hierfl.compare(topology, algorithms="ef-lion", seeds=1, out=out, references=True)
+    hierfl.compare(topology, algorithms="ef-muon", seeds=1, out=out, references=True)
     new = draw_rows(50, 4000, weights["a"])
     pooled = [*map(np.concatenate, zip(*devices.values(), strict=True))]
     table = json.loads((out / "table.json").read_text())["references"]

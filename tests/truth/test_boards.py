@@ -82,7 +82,7 @@ def check_scaling_is_that_of_all_rows(trained: Trained) -> None:
 @pytest.mark.parametrize(
     "choices",
     [
-        "task=classification start_from=on keep_best=on algorithm=ef-lion",
+        "task=classification start_from=on keep_best=on algorithm=ef-muon",
         "task=regression repeat=on",
         "task=reconstruction standardize=none resume=on",
     ],

@@ -71,7 +71,7 @@ def train_on_past(scenario: Scenario, seed: int, folder: Path) -> hierfl.Run:
             "partition": {"kind": "own"},
             "validation": LATER_ROWS / PAST_ROWS,
         },
-        "algorithm": {"name": "ef-lion", "lr": 0.004, "rounds": 10, "edge_steps": 20},
+        "algorithm": {"name": "ef-muon", "lr": 0.004, "rounds": 10, "edge_steps": 20},
         "edges": [{"name": "house", "devices": [*DEVICES]}],
     }
     return hierfl.run(hierfl.Topology(keys), out=folder / "run", progress=False)

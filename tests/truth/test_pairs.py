@@ -45,7 +45,7 @@ CASES = build_covering_array()
 
 QUICK_CHOICES = (
     "container=gzip missing=linear balance=on personal=on keep_best=on adapt=on minimums=on "
-    "participation=on privacy=secure-sum algorithm=ef-lion batch_sizes=on",
+    "participation=on privacy=secure-sum algorithm=ef-muon batch_sizes=on",
     "task=regression window=on forecast=on standardize=device repeat=on regions=on quorum=on "
     "round_time=on strategy=on late_ballots=on",
     "task=reconstruction alarms=on partition=unbalanced evaluate_at=cloud overlap=on channel=on",

@@ -13,6 +13,7 @@ from hierfl.algorithms.common_scales import (
     CommonScalesMixin,
     SummedEFFedAvg,
     SummedEFLion,
+    SummedEFMuon,
     SummedEFSignSGD,
 )
 from hierfl.codecs.scales import RowColumnMeans
@@ -41,7 +42,7 @@ def add(algorithm: Algorithm, round_: Any, ballots: list[bytes]) -> None:
     round_.add_sum(list(pack_bit_planes(total.astype(np.uint32), bits)), len(ballots), figures)
 
 
-@pytest.mark.parametrize("kind", [SummedEFLion, SummedEFSignSGD, SummedEFFedAvg])
+@pytest.mark.parametrize("kind", [SummedEFMuon, SummedEFLion, SummedEFSignSGD, SummedEFFedAvg])
 def test_the_rounding_error_of_a_sum_is_carried_into_later_sums(
     kind: type[CommonScalesMixin],
 ) -> None:

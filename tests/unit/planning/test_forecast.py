@@ -42,7 +42,7 @@ def sent(out: Path, *sets: str) -> dict[str, int]:
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("algorithm", ["hier-signsgd", "hier-sgd"])
+@pytest.mark.parametrize("algorithm", ["hier-signsgd", "hier-sgd", "ef-muon"])
 @pytest.mark.parametrize("model", ["cnn", "mlp"])
 def test_a_run_sends_exactly_what_was_planned(tmp_path: Path, algorithm: str, model: str) -> None:
     sets = [f"algorithm.name={algorithm}", f"model={model}"]
@@ -67,14 +67,14 @@ def test_the_forecast_holds_for_other_tree_shapes(tmp_path: Path, sets: list[str
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("algorithm", ["hier-signsgd", "hier-sgd"])
+@pytest.mark.parametrize("algorithm", ["hier-signsgd", "hier-sgd", "ef-muon"])
 def test_buffers_are_planned_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, algorithm: str
 ) -> None:
     (tmp_path / "normed_net.py").write_text(NORMED)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
-    monkeypatch.delitem(sys.modules, "normed_net", raising=False)  # of the other algorithm
+    monkeypatch.delitem(sys.modules, "normed_net", raising=False)  # of another algorithm
     sets = ["model=normed_net:build", f"algorithm.name={algorithm}", UNEVEN]
     expected = planned(*sets)
     assert any(item.kind == "buffers" for item in expected.items)

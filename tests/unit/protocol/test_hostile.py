@@ -403,6 +403,7 @@ def hold_together(federation: Toy, liar: str) -> None:
         "algorithm.tie=random",
         "algorithm.tie=zero",
         "algorithm.name=ef-lion",
+        "algorithm.name=ef-muon",
         "algorithm.name=dc-hier-signsgd",
     ],
 )
@@ -424,7 +425,7 @@ def test_a_cluster_goes_on_without_a_hostile_device(chosen: str, mutator: Mutato
 
 
 @pytest.mark.some(1)
-@pytest.mark.parametrize("algorithm", ["hier-signsgd", "ef-lion", "dc-hier-signsgd"])
+@pytest.mark.parametrize("algorithm", ["hier-signsgd", "ef-muon", "dc-hier-signsgd"])
 @pytest.mark.parametrize("quorum", [1.0, 0.5])
 def test_a_hostile_edge_is_named_or_done_without(
     quorum: float, algorithm: str, mutator: Mutator

@@ -71,7 +71,7 @@ def on(cores: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("algorithm", ["hier-signsgd", "ef-lion"])
+@pytest.mark.parametrize("algorithm", ["hier-signsgd", "ef-muon"])
 def test_any_number_of_workers_gives_the_same_bits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, algorithm: str
 ) -> None:
