@@ -36,7 +36,7 @@ from hierfl.link.responder import RequestResponder
 from hierfl.link.roster import ChildRecord
 from hierfl.membership.pacing import ExchangePace
 from hierfl.planning.link_timing import OneWayLinkModel
-from hierfl.preflight.cost import MEASURED_CPU_COSTS
+from hierfl.preflight.cost import get_cpu_costs
 
 T = TypeVar("T")
 
@@ -204,15 +204,14 @@ class SimulatedGrid(MemoryGrid):
         is_edge = parent in config.tree.clusters
         policy = self.roster.membership.policy
         policy.waits_for_slow_devices = is_edge and bool(config.quorum.wait_for_slow_devices)
-        self._ballot_s = MEASURED_CPU_COSTS.ballot.evaluate(d)
-        self._decision_s = MEASURED_CPU_COSTS.decision.evaluate(d)
-        self._round_s = (
-            MEASURED_CPU_COSTS.edge_round if is_edge else MEASURED_CPU_COSTS.cloud_round
-        ).evaluate(d)
+        costs = get_cpu_costs(config)
+        self._ballot_s = costs.ballot.evaluate(d)
+        self._decision_s = costs.decision.evaluate(d)
+        self._round_s = (costs.edge_round if is_edge else costs.cloud_round).evaluate(d)
         if is_edge:
-            self._reply_s = MEASURED_CPU_COSTS.base.evaluate(d)
+            self._reply_s = costs.base.evaluate(d)
         else:  # the cost of a report is spread over an edge's two replies in a round
-            self._reply_s = MEASURED_CPU_COSTS.report.evaluate(d) / 2
+            self._reply_s = costs.report.evaluate(d) / 2
         self._last_opened_step: object = None
         self._last_reply_bytes = dict.fromkeys(children, 0)
         self._links: dict[str, tuple[OneWayLinkModel, OneWayLinkModel]] = {}

@@ -86,6 +86,19 @@ class MeasuredCpuCosts:
 
 
 MEASURED_CPU_COSTS = MeasuredCpuCosts()
+"""The costs of the majority vote, which stand in for those of an algorithm without its own."""
+
+CPU_COSTS_BY_ALGORITHM = {
+    "ef-muon": MeasuredCpuCosts(
+        ballot=LinearCost(2.4e-4, 1.3e-9), decision=LinearCost(4.0e-4, 1.1e-8)
+    ),
+}
+"""The costs per coordinate were measured in one process, with up to 1.7 million parameters."""
+
+
+def get_cpu_costs(config: Config) -> MeasuredCpuCosts:
+    """Return the CPU times of edges and the cloud with a configuration's algorithm."""
+    return CPU_COSTS_BY_ALGORITHM.get(config.algorithm.name, MEASURED_CPU_COSTS)
 
 
 @dataclass(frozen=True)
@@ -214,9 +227,7 @@ class CostScenario:
     prices: ResourcePrices | None = None
 
 
-def choose_edge_count(
-    config: Config, d: int, devices: int, measured: MeasuredCpuCosts = MEASURED_CPU_COSTS
-) -> int:
+def choose_edge_count(config: Config, d: int, devices: int, measured: MeasuredCpuCosts) -> int:
     """Return the number of edges with the shortest rounds.
 
     With more edges, each edge has fewer devices, but the cloud averages more reports. With N
@@ -256,7 +267,7 @@ def estimate_cost(
     config: Config,
     plan: RunPlan,
     scenario: CostScenario,
-    measured: MeasuredCpuCosts = MEASURED_CPU_COSTS,
+    measured: MeasuredCpuCosts | None = None,
 ) -> CostEstimate:
     """Estimate a run's traffic, time, memory and price for a federation of a given size.
 
@@ -264,8 +275,9 @@ def estimate_cost(
         config: a resolved configuration; its tree of nodes is ignored.
         plan: the run plan for this configuration and model.
         scenario: the size, the links and the prices.
-        measured: the measured costs.
+        measured: the measured costs; None: those of the configuration's algorithm.
     """
+    measured = measured or get_cpu_costs(config)
     algorithm = plan.algorithm
     settings = config.algorithm
     sizes = plan.sizes

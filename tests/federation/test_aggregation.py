@@ -189,7 +189,8 @@ def test_a_cluster_with_unequal_samples_is_weighted_in_a_mean_and_not_in_a_media
 @pytest.mark.parametrize("way", AGGREGATION_METHODS)
 def test_all_learn_where_nobody_lies(name: str, way: str) -> None:
     sets = [f"algorithm.name={name}", f"algorithm.options.aggregation={way}"]
-    lr = {"ef-muon": 0.05, "ef-lion": 0.05, "ef-signsgd": 0.3}[name]
+    # The first two rates have the ratio of the default rates.
+    lr = {"ef-muon": 0.13, "ef-lion": 0.05, "ef-signsgd": 0.3}[name]
     federation = toy([*sets, "algorithm.rounds=10", "algorithm.edge_steps=3", f"algorithm.lr={lr}"])
     start = np.abs(federation.strategy.base - 0.5).mean()
     federation.run()
