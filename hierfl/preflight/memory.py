@@ -8,7 +8,6 @@ from __future__ import annotations
 import sys
 
 from hierfl.algorithms.ef_lion import EFLion
-from hierfl.algorithms.ef_muon import EFMuon
 from hierfl.config import Role
 from hierfl.learning.runtime.torch_settings import measure_torch_baseline_bytes
 from hierfl.planning.plan import RunPlan
@@ -85,7 +84,7 @@ def estimate_model_memory(plan: RunPlan, role: Role, children: int = 1) -> int:
     model = 4 * algorithm.layout.d + sizes.buffers
     connections = 0 if role == "device" else children * CHILD_CONNECTION_BYTES
     state = measure_state_bytes(plan, role)
-    is_sliced = type(algorithm) in (EFMuon, EFLion) and role != "device"
+    is_sliced = isinstance(algorithm, EFLion) and not algorithm.settings.summed and role != "device"
     state_copies = SLICED_STATE_COPIES if is_sliced else STATE_AND_MESSAGE_COPIES
     held = round(MODEL_COPIES_BY_ROLE[role] * model + state_copies * state)
     # An edge reads its model back to save it, after the run's last messages.

@@ -139,8 +139,9 @@ def test_unequal_local_steps(tmp_path, name):
 
 
 @pytest.mark.some(1)
-@pytest.mark.parametrize("name", RATES)
+@pytest.mark.parametrize("name", [name for name in RATES if name != "ef-muon"])
 def test_regions(tmp_path, name):
+    """`ef-muon` has this costly test below, with a matrix."""
     check_fit(tmp_path, name, DEVICES, REGION)
 
 

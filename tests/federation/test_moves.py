@@ -89,8 +89,8 @@ def test_the_bytes_of_absent_edges_stay_in_the_totals(tmp_path):
 
 @pytest.mark.medium
 def test_without_a_fault_failover_changes_no_bit(tmp_path):
-    plain = run(tmp_path / "plain", "algorithm.name=ef-lion", REGION)
-    guarded = run(tmp_path / "guarded", "algorithm.name=ef-lion", REGION, "failover={}")
+    plain = run(tmp_path / "plain", "algorithm.name=ef-muon", REGION)
+    guarded = run(tmp_path / "guarded", "algorithm.name=ef-muon", REGION, "failover={}")
     assert summary(plain)["model_sha256"] == summary(guarded)["model_sha256"]
 
 
@@ -114,7 +114,7 @@ def test_the_global_control_variate_stays_the_mean_of_the_edges(tmp_path, monkey
 
     monkeypatch.setattr(EFLion, "edge_round", note_edge_state)
     monkeypatch.setattr(EFLion, "change", compare_with_cloud)
-    run(tmp_path / "run", "algorithm.name=ef-lion", f"mobility={HERE}:gather_at_east")
+    run(tmp_path / "run", "algorithm.name=ef-muon", f"mobility={HERE}:gather_at_east")
     assert len(errors) == 6
     assert max(errors) < 1e-6
 

@@ -34,7 +34,7 @@ def test_secure_sums_go_on_when_an_edge_or_its_third_device_is_killed(site, vict
         "edges: [{name: east, devices: 3}, {name: west, devices: 3}]\nfailover: {after: 1}\n"
         "hosts: {rest: [east-1, east-2, west-0, west-1, west-2]}\nprivacy: {kind: secure-sum}\n"
         "evaluate: {at: devices, keep_best: true}\nsecurity: {certs: certs}\n"
-        "algorithm: {name: ef-lion, rounds: 20}\ntask: paced:Paced\nrestart: never\n"
+        "algorithm: {name: ef-muon, rounds: 20}\ntask: paced:Paced\nrestart: never\n"
     )
     (site.folder / "paced.py").write_text(PACED_TASK)
     (site.folder / "slow").touch()
@@ -60,7 +60,7 @@ def test_hierfl_run_goes_on_when_an_edge_is_killed(tmp_path: Path) -> None:
     topology.write_text(
         "edges: [{name: east, devices: [a]}, {name: west, devices: [b]}]\n"
         "failover: {after: 1}\nallowed_edges: {a: [west, east]}\nhosts: {both: [a, b]}\n"
-        "algorithm: {name: ef-lion, rounds: 40}\ntask: paced:Paced\nrestart: never\n"
+        "algorithm: {name: ef-muon, rounds: 40}\ntask: paced:Paced\nrestart: never\n"
     )
     (tmp_path / "paced.py").write_text(PACED_TASK)
     (tmp_path / "slow").touch()
@@ -91,7 +91,7 @@ ROUNDS = 60
 THREE_EDGES = f"""
 model: mlp
 data: {{dataset: digits, partition: {{kind: disjoint}}}}
-algorithm: {{name: ef-lion, rounds: {ROUNDS}, edge_steps: 5}}
+algorithm: {{name: ef-muon, rounds: {ROUNDS}, edge_steps: 5}}
 quorum: {{heartbeat: 4}}
 failover: {{after: 3}}
 allowed_edges: {{e-1: [west, east]}}
@@ -173,7 +173,7 @@ edges:
 @side_by_side
 def test_quick_restarts_move_nobody_and_keep_the_hash(site):
     site.configure(
-        f"{TWO_EDGES}algorithm: {{name: ef-lion, rounds: 30, edge_steps: 4}}\n"
+        f"{TWO_EDGES}algorithm: {{name: ef-muon, rounds: 30, edge_steps: 4}}\n"
         "failover: {after: 120}\nhosts: {pis: [a, b, c]}"
     )
     site.start("cloud", "east", "west", "pis")
@@ -258,7 +258,7 @@ def test_devices_move_within_their_region(site):
         """
 model: mlp
 data: {dataset: "tiny:load"}
-algorithm: {name: ef-lion, rounds: 20, edge_steps: 3}
+algorithm: {name: ef-muon, rounds: 20, edge_steps: 3}
 failover: {after: 3}
 hosts: {pis: [a, b, c]}
 cloud: {address: PORT}
@@ -281,7 +281,7 @@ edges:
 NEAR_THE_END = """
 model: linear
 data: {dataset: "tiny:load"}
-algorithm: {name: ef-lion, rounds: 20, edge_steps: 3}
+algorithm: {name: ef-muon, rounds: 20, edge_steps: 3}
 quorum: {edges: 0.5}
 cloud: {address: PORT}
 """
@@ -346,7 +346,7 @@ def test_the_next_run_has_the_devices_and_classes_of_an_edge_that_is_still_dead(
 model: mlp
 data: {dataset: {csv: {files: rows.csv, target: label}}, root: "data/{name}",
        partition: {kind: own}, validation: 0.2}
-algorithm: {name: ef-lion, rounds: 30, edge_steps: 3}
+algorithm: {name: ef-muon, rounds: 30, edge_steps: 3}
 evaluate: {keep_best: false}
 repeat: {every: 1s}
 failover: {after: 3}
@@ -375,7 +375,7 @@ edges:
 @side_by_side
 def test_planned_moves_give_the_same_bits_in_processes_and_in_memory(site):
     site.configure(
-        f"{TWO_EDGES}algorithm: {{name: ef-lion, rounds: 20, edge_steps: 3}}\n"
+        f"{TWO_EDGES}algorithm: {{name: ef-muon, rounds: 20, edge_steps: 3}}\n"
         "mobility: commuters:choose_edge\nhosts: {pis: [a, b, c]}"
     )
     site.start("cloud", "east", "west", "pis")

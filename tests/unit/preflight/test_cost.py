@@ -149,6 +149,14 @@ def test_options_become_a_question() -> None:
         read_scenario(config, 2, 1, None, None, "20", None)
 
 
+def test_an_edge_of_ef_muon_needs_more_time_than_a_majority_vote() -> None:
+    muon, majority = (
+        estimate_cost(*planned(f"algorithm.name={name}"), CostScenario(100, 2)).round_parts_s
+        for name in ("ef-muon", "hier-signsgd")
+    )
+    assert muon["edges' CPUs"] > majority["edges' CPUs"]
+
+
 def test_the_table_names_the_bottleneck() -> None:
     config, _ = planned("model=mlp", "data.dataset=digits")
     file = io.StringIO()
@@ -164,6 +172,7 @@ def test_the_table_names_the_bottleneck() -> None:
     ("algorithm", "device", "edge", "cloud"),
     [
         ("hier-signsgd", 5.0, 4.5, 3.9),
+        ("ef-muon", 5.1, 8.2, 7.9),
         ("ef-lion", 7.1, 8.8, 7.8),
         ("hier-sgd", 16.2, 22.4, 9.0),
     ],
