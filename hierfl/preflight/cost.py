@@ -90,7 +90,7 @@ MEASURED_CPU_COSTS = MeasuredCpuCosts()
 
 CPU_COSTS_BY_ALGORITHM = {
     "ef-muon": MeasuredCpuCosts(
-        ballot=LinearCost(2.4e-4, 1.3e-9), decision=LinearCost(4.0e-4, 1.1e-8)
+        ballot=LinearCost(2.4e-4, 1.5e-9), decision=LinearCost(4.0e-4, 5.0e-9)
     ),
 }
 """The costs per coordinate were measured in one process, with up to 1.7 million parameters."""
