@@ -113,18 +113,21 @@ class ProcessSupervisor:
     def run(self, commands: Sequence[ProcessSpec]) -> None:
         """Run `commands` until the cloud exits with code 0.
 
-        All nodes are stopped when this returns or raises: the cloud first, which would otherwise
-        record all others as missing, and then role by role in reverse order.
+        All nodes are stopped when this returns or raises, role by role in reverse order. The cloud
+        of a run is stopped first, since it would record all others as missing.
 
         Raises:
             HierflError: a node failed, with the end of its log.
         """
+        roles = [*reversed(dict.fromkeys(command.role for command in commands))]
+        if not self._endless:  # a SuperNode signs off at its SuperLink, which must still run
+            roles.insert(0, "cloud")
         try:
             for command in commands:
                 self._processes.start(command)
             self._supervise()
         finally:
-            for role in ("cloud", *reversed(dict.fromkeys(command.role for command in commands))):
+            for role in roles:
                 left = self._processes.running
                 self._processes.stop(process for process in left if process.command.role == role)
 

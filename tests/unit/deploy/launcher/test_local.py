@@ -8,6 +8,7 @@ import signal
 import socket
 from collections.abc import Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -89,6 +90,17 @@ def test_a_node_that_is_killed_ends_a_run_without_restarts(federation: Launch) -
     status, _, stderr = run.end()
     assert status == 1
     assert "device west-2 ended with signal SIGKILL" in stderr
+
+
+def test_services_stop_from_the_leaves_up(tmp_path: Path) -> None:
+    commands = [ProcessSpec(role, role, [], tmp_path) for role in ("cloud", "edge", "device")]
+    stopped: list[str] = []
+    processes = Mock(running=[Mock(command=command) for command in commands])
+    processes.wait_for_next_exit.side_effect = KeyboardInterrupt
+    processes.stop = lambda asked: stopped.extend(process.command.role for process in asked)
+    with pytest.raises(KeyboardInterrupt):
+        ProcessSupervisor(processes, max_restarts=0, endless=True).run(commands)
+    assert stopped == ["device", "edge", "cloud"]
 
 
 @pytest.mark.medium
