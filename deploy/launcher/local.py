@@ -19,6 +19,7 @@ from hierfl.config.boards import list_boards, list_gateway_addresses
 from hierfl.config.conflicts import check_conflicts
 from hierfl.config.features import RunMode
 from hierfl.config.hosts import list_process_nodes, list_process_roles
+from hierfl.deploy.launcher.dead_nodes import mark_dead_nodes
 from hierfl.deploy.launcher.job import (
     MachineLostError,
     assign_gpus,
@@ -26,6 +27,7 @@ from hierfl.deploy.launcher.job import (
     write_job_marker,
 )
 from hierfl.deploy.launcher.supervisor import MAX_NODE_RESTARTS, NodePlacement, ProcessSupervisor
+from hierfl.errors import RunFailed
 from hierfl.file_names import RunFiles
 from hierfl.membership.policy import can_fail_over, can_run_without
 from hierfl.process import slurm
@@ -109,14 +111,19 @@ def run_local(
         return (is_adapting and CLOUD not in dead) or _can_continue_without(placed, dead)
 
     def report_death(placed: Config, process: str, text: str, is_final: bool) -> None:
+        names = list_process_nodes(placed, process)
+        if is_final:
+            ends.update(dict.fromkeys(names, text))
         if isinstance(view, RunState):
-            view.record_death(list_process_nodes(placed, process), text, is_final)
+            view.record_death(names, text, is_final)
 
+    ends: dict[str, str] = {}  # how the nodes have ended that stay dead
     earlier_model_time = _read_model_time(out)  # a finished run can be extended
     write_job_marker(out)
     with slurm.requeue_at_time_limit():
         # Repeats only if a Slurm job has lost a machine: all nodes are then placed anew.
         while True:
+            ends.clear()
             with (
                 suppress(MachineLostError),
                 (place or _place_nodes)(config, out) as placement,
@@ -131,7 +138,11 @@ def run_local(
                     can_survive_kill=partial(_can_fail_over, placement.config),
                     report_death=partial(report_death, placement.config),
                 )
-                supervisor.run([*build_commands(placement, events)])
+                try:
+                    supervisor.run([*build_commands(placement, events)])
+                except RunFailed:
+                    mark_dead_nodes(out, ends)
+                    raise
                 return
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 import socket
@@ -20,6 +21,7 @@ from hierfl.errors import ConfigError
 from hierfl.process.manager import ProcessSpec, describe_exit_code, quote_log_lines
 from hierfl.process.ports import PortReservations
 from hierfl.process.program import DEFAULT_ENVIRONMENT, RUN_SECRET_VARIABLE
+from hierfl.runs.status import format_status, read_status
 from tests.unit.deploy.launcher.federation import DEFAULT, LIMIT, Launch
 
 
@@ -90,6 +92,23 @@ def test_a_node_that_is_killed_ends_a_run_without_restarts(federation: Launch) -
     status, _, stderr = run.end()
     assert status == 1
     assert "device west-2 ended with signal SIGKILL" in stderr
+
+
+@pytest.mark.medium
+def test_the_status_of_a_failed_run_lists_the_killed_node(federation: Launch) -> None:
+    run = federation("restart=never").up()
+    attached = {"state": "attached", "since": 1.0, "why": ""}
+    edges = [
+        {"name": name, **attached, "devices": [{"name": f"{name}-0", **attached}]}
+        for name in ("east", "west")
+    ]
+    status = {"name": "", "training": True, "round": 1, "rounds": 2, "figures": "", "written": 2.0}
+    (run.out / "status.json").write_text(json.dumps({**status, "edges": edges}))
+    os.kill(run.nodes["west"].pid, signal.SIGKILL)
+    assert run.end()[0] == 1
+    lines = format_status(read_status(run.out))[-4:]
+    assert [line.split()[1] for line in lines] == ["attached", "attached", "missing", "unknown"]
+    assert lines[2].endswith("(ended with signal SIGKILL)")
 
 
 def test_services_stop_from_the_leaves_up(tmp_path: Path) -> None:
