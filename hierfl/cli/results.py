@@ -189,7 +189,7 @@ def plot(
     if label:  # a shell's pattern sorts the folders, so show which curve has got which label
         for former, given in zip(dict.fromkeys(run.label for run in labelled), label, strict=True):
             print(f"{given}: {former}")
-    save_runs_plot(renamed, x, column, out, log_x=log_x, log_y=log_y)
+    save_runs_plot(renamed, x, column, out, log_x=log_x, log_y=log_y, names_one_curve=bool(label))
     print(f"figure: {out}")
 
 

@@ -121,7 +121,7 @@ class Comparison:
             ConfigError: see `Run.plot`; also unless `labels` has a different text for each curve.
         """
         runs = rename_curves(self._list_labelled_runs(), labels, "labels")
-        return plot_runs(runs, x, y or self._main_metric)
+        return plot_runs(runs, x, y or self._main_metric, names_one_curve=bool(labels))
 
     def _list_labelled_runs(self) -> list[Run]:
         named = ((name, run) for name, runs in self.runs.items() for run in runs)

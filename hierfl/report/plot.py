@@ -92,11 +92,11 @@ class PlotPanel:
     y_in_bytes: bool = False
 
 
-def draw_panels(rows: Sequence[Sequence[PlotPanel]]) -> Any:
+def draw_panels(rows: Sequence[Sequence[PlotPanel]], names_one_curve: bool = False) -> Any:
     """Return a matplotlib Figure with rows of panels, all of the same length, and one legend.
 
     All texts are shown as they are: matplotlib would take text between dollars for a formula, and
-    omit labels that begin with `_`.
+    omit labels that begin with `_`. A single label gets a legend only with `names_one_curve`.
 
     Raises:
         ConfigError: if matplotlib is not installed.
@@ -141,7 +141,7 @@ def draw_panels(rows: Sequence[Sequence[PlotPanel]]) -> Any:
         axes_by_x_label[panel.x_label] = axes_by_y_label[panel.y_label] = axes
         lines |= {curve.label: _draw_curve(axes, curve, labels) for curve in panel.curves}
         _configure_axes(axes, panel)
-    if len(labels) > 1:
+    if len(labels) > 1 or names_one_curve:
         _add_legend(plot, {label: lines[label] for label in labels})
     return plot
 
@@ -327,7 +327,13 @@ def align_seed_curves(
 
 
 def plot_runs(
-    runs: Sequence[RunResult], x: str, y: str, *, log_x: bool | None = None, log_y: bool = False
+    runs: Sequence[RunResult],
+    x: str,
+    y: str,
+    *,
+    log_x: bool | None = None,
+    log_y: bool = False,
+    names_one_curve: bool = False,
 ) -> Any:
     """Return a matplotlib Figure with the mean curve of each label's runs.
 
@@ -337,6 +343,7 @@ def plot_runs(
         y: a column of the metrics.
         log_x: whether the x axis is logarithmic; None: if it shows bytes.
         log_y: whether the y axis is logarithmic.
+        names_one_curve: whether even a single curve gets a legend, as one that the user has named.
 
     Raises:
         ConfigError: if matplotlib is not installed, if a run has no such axis or column, or if a
@@ -349,7 +356,7 @@ def plot_runs(
         for note in describe_partial_curves(runs):
             log.warning("%s", note)
     panel = replace(panel, log_x=panel.log_x if log_x is None else log_x, log_y=log_y)
-    return draw_panels([[panel]])
+    return draw_panels([[panel]], names_one_curve)
 
 
 def save_runs_plot(
@@ -360,13 +367,14 @@ def save_runs_plot(
     *,
     log_x: bool | None = None,
     log_y: bool = False,
+    names_one_curve: bool = False,
 ) -> None:
     """Plot runs into a file, whose suffix determines the format (png, pdf, svg, ...).
 
     Raises:
         ConfigError: see `plot_runs`; also if the format is unknown or the file cannot be written.
     """
-    plot = plot_runs(runs, x, y, log_x=log_x, log_y=log_y)
+    plot = plot_runs(runs, x, y, log_x=log_x, log_y=log_y, names_one_curve=names_one_curve)
     data = io.BytesIO()
     try:
         plot.savefig(data, dpi=150, format=file.suffix[1:] or "png")

@@ -137,3 +137,13 @@ def test_curves_get_the_users_labels(hierfl: Run, tmp_path: Path) -> None:
         labels=["A", "B"]
     )
     assert [text.get_text() for text in figure.axes[0].get_legend().get_texts()] == ["A", "B"]
+
+
+def test_a_single_curve_gets_a_legend_only_with_a_label(hierfl: Run, tmp_path: Path) -> None:
+    pytest.importorskip("matplotlib")
+    folder = write_run(tmp_path / "a", [0.5, 0.6])
+    assert hierfl("plot", folder, "-o", tmp_path / "figure.svg", "--label", "One bit")[0] == 0
+    assert "One bit" in (tmp_path / "figure.svg").read_text()
+    comparison = Comparison({"a": [load_run(folder)]})
+    assert comparison.plot().axes[0].get_legend() is None
+    assert comparison.plot(labels=["A"]).axes[0].get_legend().get_texts()[0].get_text() == "A"
