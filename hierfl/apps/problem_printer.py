@@ -6,11 +6,13 @@ import logging
 import os
 import sys
 
+from hierfl.apps.rounds import CLOUD_RESTART_LINE
 from hierfl.cloud.views.base import (
     EdgeProgress,
     Event,
     Problem,
     RoundEvaluated,
+    TrainingStarted,
     View,
     Waiting,
 )
@@ -55,6 +57,8 @@ class NodeProblemPrinter(View):
         match event:
             case Waiting(line) | Problem(line):
                 print_and_log(line)
+            case TrainingStarted(earlier=earlier_s) if earlier_s:
+                print_and_log(CLOUD_RESTART_LINE)
             case RoundEvaluated(metrics) if metrics.round == 1 and not metrics.optimizer_votes:
                 if self._vote_key == "app.vote" and metrics.quorum:  # else all nodes have failed
                     print_and_log("warning: no optimizer has voted in round 1")

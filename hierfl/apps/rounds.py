@@ -62,6 +62,8 @@ LEGACY_METRIC_RECORDS = ("fitres.metrics", "evaluateres.metrics")
 WeightedMetricSums = dict[str, tuple[float, float]]
 """Metric name -> (sum of weight * value, sum of weights)."""
 
+CLOUD_RESTART_LINE = "the cloud has restarted"
+
 FAILED_NODE_STATE = "abstaining"
 """The state of a node whose reply is missing; see `hierfl.telemetry.presence`."""
 
@@ -219,8 +221,9 @@ class AppRoundTracker(View):
         match event:
             case Listening():
                 self._save_totals()  # so that the next cloud counts a restart, however soon
-                if self._totals.earlier:
-                    self._view.handle(Problem("the cloud has restarted"))
+                # After a finished round, `TrainingStarted` tells the views of the restart.
+                if self._totals.earlier and not self._earlier_line.get("wall_s"):
+                    self._view.handle(Problem(CLOUD_RESTART_LINE))
             case EdgeProgress(node, AppTotals() as totals):
                 if self._reported.add_report(node, totals):
                     self._view.handle(Problem(f"{node} has restarted"))

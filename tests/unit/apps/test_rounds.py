@@ -14,6 +14,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from hierfl.apps.attendance import ExchangeAttendance
 from hierfl.apps.plain_traffic import PlainTraffic
+from hierfl.apps.problem_printer import NodeProblemPrinter
 from hierfl.apps.rounds import AppRoundTracker
 from hierfl.apps.strategy_calls import StrategyInterceptor
 from hierfl.cloud.views.base import (
@@ -25,6 +26,7 @@ from hierfl.cloud.views.base import (
     TrainingStarted,
     View,
 )
+from hierfl.cloud.views.state import RunState
 from hierfl.config import Tree, make_config
 from hierfl.file_names import RunFiles
 from hierfl.flower.wire import LACKS_MODEL_ERROR_CODE
@@ -32,6 +34,7 @@ from hierfl.link.base_grid import DEFAULT_RUN_ID
 from hierfl.link.flower_compat import ensure_task_identity
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.traffic import FaultCounts, TrafficLedger, TwoWayTraffic
+from hierfl.runs.result_warnings import ResultWarnings
 from hierfl.telemetry.progress import (
     AppTotals,
     DeviceStates,
@@ -40,6 +43,7 @@ from hierfl.telemetry.progress import (
     VotesCounted,
 )
 from hierfl.telemetry.tier_traffic import TierTraffic
+from tests.unit.cloud.views.events import CONFIG, evaluated
 
 
 def tree(*edges: dict[str, Any]) -> Tree:
@@ -327,7 +331,7 @@ def test_models_of_older_apps_are_counted(
     assert rounds.num_parameters == numbers
 
 
-def start_cloud(folder: Path, seen: Seen) -> AppRoundTracker:
+def start_cloud(folder: Path, seen: View) -> AppRoundTracker:
     ensure_task_identity(DEFAULT_RUN_ID)
     (folder / RunFiles.APP_JOURNAL).mkdir(parents=True, exist_ok=True)
     ledger = TrafficLedger()
@@ -351,3 +355,16 @@ def test_totals_count_once_through_repetitions_and_restarts(tmp_path: Path) -> N
     names = "a", "the cloud", "the cloud", "a"
     assert seen.events == [Problem(f"{name} has restarted") for name in names]
     assert rounds.count_totals()["faults"]["restarts"] == 3, "the link counts the first one"
+
+
+@pytest.mark.parametrize("has_round", [False, True])
+def test_page_and_terminal_tell_a_restart_once(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], has_round: bool
+) -> None:
+    start_cloud(tmp_path, Seen())
+    if has_round:
+        (tmp_path / RunFiles.METRICS).write_text(f"{json.dumps(evaluated(1).metrics.to_json())}\n")
+    state = RunState(CONFIG, [NodeProblemPrinter("", ResultWarnings(tmp_path, print))])
+    start_cloud(tmp_path, state).observe_messages([Message(RecordDict(), 1, "train")])
+    assert [line.node for line in state.lines if line.is_fault] == ["cloud"]
+    assert capsys.readouterr().out == "the cloud has restarted\n"
