@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from hierfl.cloud.metrics import Summary
 from hierfl.cloud.views.state import RunState
 from hierfl.cloud.views.summary import format_summary_lines
 from hierfl.file_names import RunFiles
 from hierfl.report.device_shares import render_shares_table
 from hierfl.runs.device_shares import read_device_shares
 from hierfl.runs.result_warnings import WARNING_PREFIX, list_result_warnings
+
+
+def is_offered(name: str, summary: Summary | None) -> bool:
+    """Return whether the page leads to a run's file: only in the end, and to no rejected model."""
+    if summary is None:
+        return False
+    return not summary.worse_than_former or name in (RunFiles.REPORT, RunFiles.METRICS)
 
 
 class ResultSerializer:
@@ -62,8 +71,11 @@ class ResultSerializer:
             RunFiles.WEIGHTS: "Model",
             RunFiles.APP_WEIGHTS: "Model",
         }
-        files = {self._folder / name: label for name, label in labels.items()}
-        return [f"{label}: {file}" for file, label in files.items() if file.is_file()]
+        return [f"{labels[file.name]}: {file}" for file in self._find_offered_files(labels)]
+
+    def _find_offered_files(self, names: Iterable[str]) -> list[Path]:
+        files = [self._folder / name for name in names if is_offered(name, self._state.summary)]
+        return [file for file in files if file.is_file()]
 
     def _list_checksums(self) -> list[str]:
         """Return a line for each model file, with the hash that `sha256sum` gives for it.
@@ -71,10 +83,11 @@ class ResultSerializer:
         The summary's `model_sha256` is another hash: it covers only the values of the weights.
         """
         lines = []
-        for name in (RunFiles.WEIGHTS, RunFiles.APP_WEIGHTS, RunFiles.BEST_WEIGHTS):
-            with suppress(OSError), (self._folder / name).open("rb") as file:
-                checksum = hashlib.file_digest(file, "sha256").hexdigest()
-                lines.append(f"SHA-256 of {name}: {checksum}")
+        names = (RunFiles.WEIGHTS, RunFiles.APP_WEIGHTS, RunFiles.BEST_WEIGHTS)
+        for file in self._find_offered_files(names):
+            with suppress(OSError), file.open("rb") as stream:
+                checksum = hashlib.file_digest(stream, "sha256").hexdigest()
+                lines.append(f"SHA-256 of {file.name}: {checksum}")
         return lines
 
     def _format_summary(self) -> str:

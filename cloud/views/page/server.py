@@ -38,7 +38,7 @@ from hierfl.cloud.views.page import content
 from hierfl.cloud.views.page.document import load_page_html
 from hierfl.cloud.views.page.endpoint import HttpEndpoint, get_or_create_token
 from hierfl.cloud.views.page.finished import FinishedRunState
-from hierfl.cloud.views.page.result import ResultSerializer
+from hierfl.cloud.views.page.result import ResultSerializer, is_offered
 from hierfl.cloud.views.state import RunState, StateChange
 from hierfl.config import CLOUD, Config
 from hierfl.errors import HierflError
@@ -161,11 +161,10 @@ class LivePageServer(BackgroundHttpServer):
     ) -> None:
         self._controls = controls or {}
         self._stays = stays
-        is_finished = state.summary is not None
         self._downloads = {
             name: folder / name
             for name in DOWNLOAD_LABELS
-            if is_finished and (folder / name).is_file()
+            if is_offered(name, state.summary) and (folder / name).is_file()
         }
         repeats = state.config.repeat is not None  # then all runs have one address
         home = folder.parent if repeats else folder

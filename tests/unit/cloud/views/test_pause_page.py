@@ -8,16 +8,20 @@ from tests.unit.cloud.views.events import CONFIG, evaluated, finished
 from tests.unit.cloud.views.page_client import events, get
 
 
-def test_the_page_has_the_last_result_and_its_files(tmp_path):
+def write_last_run(folder, **summary):
     files = {
         "config.yaml": CONFIG.to_yaml(),
-        "summary.json": json.dumps(finished().summary.to_json()),
+        "summary.json": json.dumps(finished().summary.to_json() | summary),
         "metrics.jsonl": json.dumps(evaluated(1).metrics.to_json()),
         "report.html": "<p>the report",
         "model.safetensors": "the weights",
     }
     for name, text in files.items():
-        (tmp_path / name).write_text(text)
+        (folder / name).write_text(text)
+
+
+def test_the_page_has_the_last_result_and_its_files(tmp_path):
+    write_last_run(tmp_path)
     endpoint = open_page_endpoint("127.0.0.1:0")
     url = f"http://{endpoint.address}/"
     with endpoint.listener, serve_page_between_runs(CONFIG, endpoint, tmp_path, "run 2"):
@@ -28,3 +32,16 @@ def test_the_page_has_the_last_result_and_its_files(tmp_path):
         f"Report: {tmp_path / 'report.html'}",
         f"Model: {tmp_path / 'model.safetensors'}",
     ]
+
+
+def test_a_model_that_was_rejected_is_not_offered(tmp_path):
+    write_last_run(tmp_path, worse_than_former={"metric": "accuracy", "former": 0.9, "new": 0.87})
+    endpoint = open_page_endpoint("127.0.0.1:0")
+    url = f"http://{endpoint.address}/"
+    with endpoint.listener, serve_page_between_runs(CONFIG, endpoint, tmp_path, "run 2"):
+        whole = next(events(f"{url}events"))[1]
+        assert get(f"{url}model.safetensors")[0] == 404
+    assert [name for _, name in whole["downloads"]] == ["report.html", "metrics.jsonl"]
+    result = whole["now"]["result"]
+    assert result["files"] == [f"Report: {tmp_path / 'report.html'}"] and not result["checksums"]
+    assert "the last one, which stays" in result["warnings"][0]
