@@ -110,7 +110,7 @@ class _ObservedFedAdam(ObservedFedAvg, FedAdam):
     def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
         # Flower's FedAdam returns float64, which would double the bytes that the clients get.
         _, metrics = super().aggregate_fit(server_round, results, failures)
-        return ndarrays_to_parameters([np.float32(self.current_weights[0])]), metrics
+        return ndarrays_to_parameters([self.current_weights[0].astype(np.float32)]), metrics
 
 
 def make_strategy(

@@ -89,7 +89,7 @@ def _multiply_newton_schulz_factors(grams: Vector) -> Vector:
     squared_norms = grams.trace(axis1=1, axis2=2).clip(_MIN_SQUARED_NORM)
     grams = grams / squared_norms[:, None, None]
     identity = np.eye(grams.shape[1], dtype=np.float32)
-    product = identity
+    product: Vector = identity
     for step in range(1, NEWTON_SCHULZ_STEPS + 1):
         factor = a * identity + (b * identity + c * grams) @ grams
         product = factor @ product
