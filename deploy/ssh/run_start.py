@@ -36,7 +36,7 @@ def request_run(hub: Hub, cloud: UnitState, runs: HubRuns, accept_loss: bool, fr
     """
     deployment = hub.deployment
     last = runs.unfinished
-    starts_over = runs.is_over or (fresh and last is not None)
+    starts_over = must_start_over(runs, fresh)
     if not (starts_over and fresh) or cloud.condition == "not installed":
         check_cloud_is_up(deployment, cloud)
     pause = runs.read_pause() if cloud.condition == "running" else None
@@ -57,6 +57,11 @@ def request_run(hub: Hub, cloud: UnitState, runs: HubRuns, accept_loss: bool, fr
     if cloud.condition == "failed" or (is_deaf and not pause):
         script += f"\nsystemctl restart {hub.unit.service}"
     hub.call(lambda remote, _: remote.run_as_root(script, request))
+
+
+def must_start_over(runs: HubRuns, fresh: bool) -> bool:
+    """Return whether a requested run needs the last one set aside, and all nodes restarted."""
+    return runs.is_over or (fresh and runs.unfinished is not None)
 
 
 def check_cloud_is_up(deployment: Deployment, cloud: UnitState) -> None:

@@ -15,7 +15,12 @@ from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.hub import Hub
 from hierfl.deploy.ssh.installed_differences import InstalledFederation
 from hierfl.deploy.ssh.node_failures import NodeFailureWatch, can_train_without
-from hierfl.deploy.ssh.run_start import check_cloud_is_up, request_run, start_exited_nodes
+from hierfl.deploy.ssh.run_start import (
+    check_cloud_is_up,
+    must_start_over,
+    request_run,
+    start_exited_nodes,
+)
 from hierfl.deploy.ssh.ssh import HostUnreachable
 from hierfl.deploy.ssh.survey import (
     HubRuns,
@@ -77,7 +82,7 @@ def train_now(
             else:
                 request_run(hub, cloud, runs, accept_loss, fresh)
                 print(f"A run is requested on {hub.host.name}. {_CTRL_C_NOTE}", flush=True)
-            if not (runs.is_over or fresh):
+            if not must_start_over(runs, fresh):  # which has started all nodes
                 start_exited_nodes(deployment, installed.facts)
         again = f"The run goes on. To follow it again: {deployment.format_command('train')}"
         try:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from hierfl.config import make_config
 from hierfl.deploy.ssh import node_failures, survey
 from hierfl.deploy.ssh.train import RunProgress
 from hierfl.runs.locks import hold_lock
@@ -119,6 +120,20 @@ def test_a_needed_device_that_fails_again_ends_the_command(shelf, hurried, hierf
     assert done.code == 2
     assert "since pi-2 failed: /srv/rows: there is no such folder\n  Copy it." in done.err
     assert shelf.read_systemctl_calls("pi-2") == ["start hierfl-device@pi-2.service"]
+
+
+def test_fresh_starts_a_failed_device_between_two_runs(trained, play, hierfl) -> None:
+    fail_device(trained, "pi-2")
+    play(lambda: trained.finish_run(2, describe_model("b", "a")))
+    hierfl(*TRAIN, "--fresh")
+    assert trained.read_systemctl_calls("pi-2") == ["start hierfl-device@pi-2.service"]
+
+
+def test_the_devices_of_a_failed_edge_count_at_their_next_edge() -> None:
+    edges = [{"name": "east", "devices": ["a"]}, {"name": "west", "devices": ["b"]}]
+    config = make_config({"edges": edges, "failover": {"after": 5}})
+    assert node_failures.can_train_without(config, {"east", "b"})
+    assert not node_failures.can_train_without(config, {"a", "b"})
 
 
 def test_a_device_that_keeps_failing_ends_the_command(shelf, hurried, hierfl) -> None:
