@@ -56,15 +56,22 @@ def _describe_uncopied_data(config: Config, host: InventoryHost, folder: Path | 
     """Return the rest of a sentence on some nodes' data; `folder` is None without a `data.root`."""
     name = str(config.data.dataset)
     has_own_code = is_user_reference(config.task) or is_user_reference(name)
-    if folder is None and has_own_code:
-        return "are loaded by your code; files outside of the code's folder must be there already"
-    if name in DATASET_SOURCES and not has_own_code:
+    if name in DATASET_SOURCES:
         place = host.paths.data if folder is None else folder.as_posix()
         command = ["sudo", "-u", host.user, host.interpreter, "-m", "hierfl", "data", "get", name]
-        return (
-            f"are not copied: {name} must be there already. After --apply, this command on the "
-            f"host downloads it: {format_shell_command(*command, '--data', place)}"
+        download = "After --apply, this command on the host downloads it: " + format_shell_command(
+            *command, "--data", place
         )
+        if not has_own_code:
+            return f"are not copied: {name} must be there already. {download}"
+        # The user's task is not imported here, so either may hold.
+        where = "there" if folder is None else f"in {place}"
+        return (
+            f"are not copied, and must be {where} already: what your task's own `load` reads, or "
+            f"else {name}. {download}"
+        )
+    if folder is None and has_own_code:
+        return "are loaded by your code; files outside of the code's folder must be there already"
     if folder is not None:
         return f"are not copied, and must be in {folder.as_posix()} already"
     if name == "digits":

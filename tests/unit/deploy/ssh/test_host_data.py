@@ -43,6 +43,12 @@ def test_the_preview_names_the_data_that_must_be_there(hierfl, settings, data, l
     assert line in hierfl("deploy", "tree.yaml").out
 
 
+def test_a_task_of_the_user_may_need_a_built_in_data_set(hierfl) -> None:
+    write_project("task: 'weighted:Task'\ndata: {dataset: mnist}")
+    Path("weighted.py").write_text("class Task: ...")
+    assert "hierfl data get mnist --data /var/lib/hierfl/data" in hierfl("deploy", "tree.yaml").out
+
+
 def test_the_preview_names_the_data_that_are_copied(hierfl) -> None:
     write_project("data: {root: 'ward/{name}', dataset: 'ward:load', partition: {kind: own}}")
     write_files(Path("ward"), {"__init__.py": "def load(): ...", "a/1.csv": "1", "b/1.csv": "2"})
