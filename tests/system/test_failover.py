@@ -281,7 +281,6 @@ edges:
 NEAR_THE_END = """
 model: linear
 data: {dataset: "tiny:load"}
-algorithm: {name: ef-muon, rounds: 20, edge_steps: 3}
 quorum: {edges: 0.5}
 cloud: {address: PORT}
 """
@@ -295,9 +294,10 @@ TREES = {
 }
 
 
-def lose_west(site, parent, keys=""):
+def lose_west(site, parent, keys="", rounds=20):
     """Start all nodes, and kill west after a round in which it has taken part."""
-    site.configure(f"{NEAR_THE_END}{keys}edges: {TREES[parent]}")
+    algorithm = f"algorithm: {{name: ef-muon, rounds: {rounds}, edge_steps: 3}}\n"
+    site.configure(f"{NEAR_THE_END}{algorithm}{keys}edges: {TREES[parent]}")
     site.start("cloud", *site.config.tree.names_below("cloud"))
     site.wait_for_round(lambda line: "absent" not in line)
     with site.halted():
@@ -315,6 +315,17 @@ def test_the_final_model_waits_for_the_device_of_a_lost_edge(site, parent):
     lose_west(site, parent, "failover: {after: 10}\n")
     site.finish()
     assert not list_model_warnings(site)
+    site.check_replay()
+
+
+@slow
+@pytest.mark.parametrize("parent", TREES)
+@side_by_side
+def test_an_early_stop_waits_for_the_device_of_a_lost_edge(site, parent):
+    evaluate = "evaluate: {at: devices, every: 15, metric: loss, stop_at: 10}\n"
+    lose_west(site, parent, "failover: {after: 10}\n" + evaluate, rounds=60)
+    site.finish()
+    assert len(metrics(site.run)) < 60 and not list_model_warnings(site)
     site.check_replay()
 
 
