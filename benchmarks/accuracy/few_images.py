@@ -65,7 +65,7 @@ def measure(way: str, samples: int, seed: int) -> tuple[float, float, float]:
                 "model": model,
                 "data": own | data,
                 "runtime": "memory",
-                "algorithm": {"edge_steps": 10, **algorithm},
+                "algorithm": {"name": "hier-signsgd", "edge_steps": 10, **algorithm},
                 "evaluate": {"every": algorithm["rounds"]},
                 "edges": [{"name": "edge", "devices": DEVICES}],
             }

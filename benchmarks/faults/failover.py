@@ -49,6 +49,7 @@ def measure_pause(fault: str, after: float, heartbeat: float) -> str:
         command = [sys.executable, "-m", "hierfl", "run", "--out", folder]
         for text in (
             *("data.dataset=digits", "model=mlp", "algorithm.rounds=1000000", "restart=never"),
+            "algorithm.name=hier-signsgd",
             *(f"failover.after={after}", f"quorum.heartbeat={heartbeat}"),
         ):
             command += ["--set", text]

@@ -262,6 +262,8 @@ def federation(
         "algorithm.schedule=constant",
         f"algorithm.rounds={FOREVER}",
     ]
+    if topology is None:  # the demo
+        sets.append("algorithm.name=hier-signsgd")
     if failover:
         sets += [f"failover.after={FAILOVER_AFTER_S}", f"quorum.heartbeat={HEARTBEAT_S}"]
     plain = load_config(topology, sets)

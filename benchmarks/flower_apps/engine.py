@@ -32,7 +32,11 @@ EDGE_STEPS = 15
 DEVICES = 6
 EDGES = 2
 TREE = ["--set", "edges.0.devices=3", "--set", "edges.1.devices=3"]
-KEYS: dict[str, Any] = {"algorithm.rounds": 20, "algorithm.edge_steps": EDGE_STEPS}
+KEYS: dict[str, Any] = {
+    "algorithm.name": "hier-signsgd",
+    "algorithm.rounds": 20,
+    "algorithm.edge_steps": EDGE_STEPS,
+}
 
 
 def main() -> None:

@@ -24,6 +24,7 @@ LOOK_S = 0.5
 SETS = [
     "data.dataset=digits",
     "model=mlp",
+    "algorithm.name=hier-signsgd",
     "algorithm.edge_steps=10",
     "algorithm.batch_size=16",
     f"algorithm.rounds={ROUNDS}",

@@ -82,10 +82,12 @@ def estimate_copies(overrides: Sequence[str]) -> tuple[int, dict[Role, float]]:
 def main() -> None:
     """Print a row for the demo, and one for each algorithm."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--algorithms", nargs="+", default=["hier-signsgd", "ef-lion", "hier-sgd"])
+    parser.add_argument(
+        "--algorithms", nargs="+", default=["hier-signsgd", "ef-lion", "ef-muon", "hier-sgd"]
+    )
     names = parser.parse_args().algorithms
     changes = {name: ["data.dataset=digits", f"algorithm.name={name}"] for name in names}
-    demo = measure_peak_bytes([])
+    demo = measure_peak_bytes(["algorithm.name=hier-signsgd"])
     tiny = measure_peak_bytes([*changes[names[0]], TINY_MODEL])
     large = {name: measure_peak_bytes([*changes[name], LARGE_MODEL]) for name in names}
 

@@ -25,6 +25,7 @@ from hierfl.planning.plan import resolve_config
 COMMON = (
     "data.dataset=digits",
     "model={mlp: {hidden: [256]}}",
+    "algorithm.name=hier-signsgd",
     "algorithm.lr=0.003",
     "algorithm.edge_steps=5",
     "algorithm.rounds=12",

@@ -69,6 +69,7 @@ def main() -> None:
             for overlap, rates in found.items():
                 with PortReservations() as ports:
                     sets = [
+                        "algorithm.name=hier-signsgd",
                         *chosen.set,
                         f"algorithm.rounds={chosen.rounds}",
                         f"overlap.rounds={overlap}",

@@ -24,6 +24,7 @@ COMMON = (
     "runtime=memory",
     "data.dataset=fashion-mnist",
     "model=mlp",
+    "algorithm.name=hier-signsgd",
     "algorithm.rounds=40",
     "edges=[{name: a, devices: 3}, {name: b, devices: 3}, {name: c, devices: 3}, "
     "{name: d, devices: 3}]",

@@ -51,7 +51,11 @@ class BenchedEdge:
         ]
         if missing := self._grid.wait_for_children(120):
             raise SystemExit(f"{len(missing)} devices did not attach")
-        sets = [f"algorithm.edge_steps={steps}", "algorithm.rounds=1000"]
+        sets = [
+            "algorithm.name=hier-signsgd",
+            f"algorithm.edge_steps={steps}",
+            "algorithm.rounds=1000",
+        ]
         settings = resolve_config(load_config(None, sets))
         self._cluster = EdgeCluster("east", self._grid, settings, _ignore)
         self._round = 0
@@ -89,7 +93,9 @@ def _ignore(progress: object) -> None:
 def answer(address: str, names: Sequence[str]) -> None:
     """Run devices of an edge, which answer with prepared votes."""
     devices = [(int(name.rpartition("-")[2]), name) for name in names]
-    plan = make_load_test_plan(resolve_config(load_config(None)), PARAMETERS)
+    plan = make_load_test_plan(
+        resolve_config(load_config(None, ["algorithm.name=hier-signsgd"])), PARAMETERS
+    )
     serve_fake_devices(
         {address: devices}, plan, HEARTBEAT_S, ConnectionPool(shared=len(devices) > 1)
     )

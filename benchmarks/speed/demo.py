@@ -27,6 +27,7 @@ from hierfl.planning.plan import resolve_config
 from hierfl.preflight.memory import BYTES_PER_MIB
 
 ROUNDS = 20
+DEMO_SETS = ["algorithm.name=hier-signsgd", f"algorithm.rounds={ROUNDS}"]
 EVALUATION = "evaluation"
 ENVIRONMENT = {**os.environ, "FLWR_TELEMETRY_ENABLED": "0", "OMP_NUM_THREADS": "1"}
 
@@ -35,7 +36,7 @@ def federation(out: Path) -> tuple[float, list[float]]:
     """Return steps per second, and the peak memory of each device process in MB."""
     command = [sys.executable, "-m", "hierfl", "run", "--out", str(out)]
     run = subprocess.Popen(
-        [*command, "--set", f"algorithm.rounds={ROUNDS}"],
+        [*command, *(f"--set={text}" for text in DEMO_SETS)],
         stdout=subprocess.PIPE,
         text=True,
         env=ENVIRONMENT,
@@ -121,7 +122,7 @@ def worker(name: str) -> None:
 
 def settings() -> Config:
     """Return the demo's configuration."""
-    return resolve_config(load_config(None, [f"algorithm.rounds={ROUNDS}"]))
+    return resolve_config(load_config(None, DEMO_SETS))
 
 
 def main() -> None:

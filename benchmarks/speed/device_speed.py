@@ -25,7 +25,7 @@ ENVIRONMENT = {key: value for key, value in os.environ.items() if not key.endswi
 
 TOPOLOGY = """
 evaluate: {every: 1000}
-algorithm: {lr: 0.001}
+algorithm: {name: hier-signsgd, lr: 0.001}
 edges: [{name: edge, devices: 1}]
 """
 

@@ -56,7 +56,7 @@ def profiled(sets: list[str], seconds: int, folder: Path) -> dict[str, Counter[s
     """Run a federation, and return the costs of each of `NAMES`."""
     out = folder / "run"
     command = [sys.executable, "-m", "hierfl", "run", "--out", str(out)]
-    command += [word for text in sets for word in ("--set", text)]
+    command += [word for text in ["algorithm.name=hier-signsgd", *sets] for word in ("--set", text)]
     run = subprocess.Popen(command, env=ENVIRONMENT, stdout=subprocess.DEVNULL)
     try:
         limit = time.monotonic() + LIMIT_S

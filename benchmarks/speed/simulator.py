@@ -140,6 +140,7 @@ def main() -> None:
             f"model={model}",
             f"data.dataset={chosen.dataset}",
             f"edges=[{', '.join(edges)}]",
+            "algorithm.name=hier-signsgd",
             f"algorithm.batch_size={BATCH_SIZE}",
             f"algorithm.edge_steps={chosen.steps}",
             f"algorithm.rounds={chosen.turns + 1}",

@@ -81,7 +81,7 @@ def main() -> None:
         topology = hierfl.Topology(
             model={"benchmarks.speed.state_checks:build": {"kind": kind}},
             data={"dataset": "benchmarks.speed.state_checks:load", "partition": {"kind": "own"}},
-            algorithm={"rounds": ROUNDS[kind] + 2, "batch_size": 32},
+            algorithm={"name": "hier-signsgd", "rounds": ROUNDS[kind] + 2, "batch_size": 32},
             edges=[{"name": "edge", "devices": 3}],
         )
         timer.rounds.clear()

@@ -99,7 +99,8 @@ class LoadTestSettings:
             {"name": name, "devices": devices} for name, devices in self.assign_devices().items()
         ]
         quorum = {"heartbeat": HEARTBEAT_TIMEOUT_S, "step_timeout": 3600.0, "round_timeout": 3600.0}
-        algorithm = {"edge_steps": self.edge_steps, "rounds": self.rounds}
+        # The prepared ballots are plain signs.
+        algorithm = {"name": "hier-signsgd", "edge_steps": self.edge_steps, "rounds": self.rounds}
         tree = {"name": "loadtest", "edges": edges, "algorithm": algorithm, "quorum": quorum}
         return resolve_config(make_config(tree))
 
