@@ -190,7 +190,7 @@ class Summary:
         model_file: with a Flower app, the name of the file in the run folder that has its
             strategy's last arrays; None if there are none.
         warnings: all warnings about the result; None: there are none.
-        algorithm_advice: the advice to use `ef-lion`, if a majority has decided between devices
+        algorithm_advice: the advice to use the default, if a majority has decided between devices
             whose shares of the classes differ much.
         batch_advice: if the devices have waited for slow ones: the `awaited` devices, their
             `time_ratio` to the faster ones, the advised `batch_size`, the `saved_share` of the

@@ -3,7 +3,7 @@
 name: regions
 model: mlp
 data: {dataset: digits, partition: {kind: iid}}
-algorithm: {name: ef-lion, edge_steps: 10, rounds: 10}
+algorithm: {edge_steps: 10, rounds: 10}
 runtime: memory
 edges:
   - name: north

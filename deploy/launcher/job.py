@@ -24,6 +24,7 @@ from pathlib import Path
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.config.addresses import is_loopback, split_address
 from hierfl.config.hosts import can_use_any_gpu, list_process_nodes, list_process_roles
+from hierfl.config.kept_settings import restore_algorithm
 from hierfl.deploy.launcher.supervisor import NodePlacement
 from hierfl.errors import ConfigError, DataError, RunFailed
 from hierfl.file_names import RunFiles
@@ -71,7 +72,7 @@ def _is_own_run(config: Config, folder: Path) -> bool:
         job = migrate_job_marker((folder / JOB_MARKER_FILE).read_bytes()).strip()
         # One job may start several runs.
         return job == slurm.get_job_id().encode() and not describe_config_changes(
-            config, folder / RunFiles.CONFIG
+            restore_algorithm(config, folder), folder / RunFiles.CONFIG
         )
     return False
 

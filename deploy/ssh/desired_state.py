@@ -381,7 +381,7 @@ def _render_host_topology(config: Config, host: InventoryHost) -> bytes:
             certs / REVOCATION_FILE_NAME if config.security.revoked else None
         )
     config = replace_config_values(config, paths)
-    return config.to_node_yaml(includes_cloud=CLOUD in host.nodes).encode()
+    return config.to_node_yaml(includes_cloud=CLOUD in host.nodes, leaves_choice=True).encode()
 
 
 def _convert_to_host_path(path: Path | None) -> Path | None:

@@ -14,6 +14,8 @@ from posixpath import dirname
 
 from hierfl.config import Config
 from hierfl.config.digest import has_same_run_values
+from hierfl.config.dotted_keys import flatten_to_dotted_keys
+from hierfl.config.kept_settings import keep_former_algorithm
 from hierfl.config.read import read_config
 from hierfl.config.stored_config import parse_release
 from hierfl.deploy.ssh.desired_state import INITIAL_MODEL_FILE, DesiredHostState
@@ -24,6 +26,8 @@ from hierfl.deploy.ssh.scripts import build_script_call, decode_lines
 from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
+from hierfl.migrate.run_config import had_former_default
+from hierfl.planning.plan import fill_default_rates
 from hierfl.runs.code_record import CodeRecord
 
 
@@ -60,7 +64,7 @@ def find_same_run(
             config = _parse_config(text)
         if config is None or config.repeat is not None:
             continue
-        if not has_same_run_values(wanted, config, parse_release(text)):
+        if not _can_continue(wanted, config, parse_release(text)):
             continue
         if folder in digests:
             return folder
@@ -70,6 +74,13 @@ def find_same_run(
         if _has_desired_code(config, codes[folder], desired, contents, has_installed_code):
             return folder
     return None
+
+
+def _can_continue(wanted: Config, stored: Config, release: str) -> bool:
+    """Return whether the hub's cloud would go on with a run that a release has begun."""
+    if had_former_default(release):
+        wanted = keep_former_algorithm(wanted, flatten_to_dotted_keys(stored.model_dump()))
+    return has_same_run_values(fill_default_rates(wanted), fill_default_rates(stored), release)
 
 
 def _read_run_files(remote: RemoteShell, folders: list[str], name: str) -> dict[str, str]:

@@ -8,7 +8,7 @@ data:
   dataset: {csv: {target: plant}}
   partition: {kind: own}
   validation: 0.2
-algorithm: {name: ef-lion, lr: 0.02, batch_size: 16, edge_steps: 10, rounds: 20}
+algorithm: {lr: 0.02, batch_size: 16, edge_steps: 10, rounds: 20}
 edges:
   - name: shed
     devices: [pico-1, pico-2]

@@ -5,7 +5,8 @@ name: strategy
 runtime: memory
 model: mlp
 data: {dataset: digits}
-algorithm: {batch_size: 32, edge_steps: 15, rounds: 20}
+# Without drift corrections, which are means that a dishonest edge could move.
+algorithm: {name: hier-signsgd, batch_size: 32, edge_steps: 15, rounds: 20}
 cloud: {strategy: "watchful_median:WatchfulMedian"}
 faults: {sign_flip: [d-0, d-1, d-2, e-0, e-1, e-2]}
 edges:

@@ -104,6 +104,6 @@ def _describe_remedy(config: Config) -> str:
     if config.algorithm.options.get("aggregation") in MAJORITY_AGGREGATIONS:
         return "Set algorithm.options.aggregation: mean."
     return (
-        "Try the algorithm ef-lion; if it still misses a class, also set "
+        "Try the default algorithm, ef-muon; if it still misses a class, also set "
         "algorithm.options.aggregation: mean and loss.balance: true."
     )

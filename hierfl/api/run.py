@@ -105,7 +105,7 @@ class Run(RunResult):
             "federation": describe_federation(self.config) + self._describe_state(),
             **self.last_figures(),
             **{label: f"{pace:.4g}" for label, pace in describe_pace(self).items() if pace},
-            "model SHA-256": summary.get("model_sha256", ""),
+            "hash of the weights": summary.get("model_sha256", ""),
         }
         return render_html_table(
             [[name, value] for name, value in rows.items() if value]
@@ -178,6 +178,7 @@ def _run_to_end(
     from hierfl.cloud.flower_strategy.loading import use_strategy_object
     from hierfl.cloud.views.factory import open_api_view
     from hierfl.cloud.views.state import RunState
+    from hierfl.config.kept_settings import restore_algorithm
     from hierfl.deploy.launcher.job import find_requeued_run
     from hierfl.deploy.launcher.local import check_run_fits
     from hierfl.planning.plan import resolve_config
@@ -208,8 +209,10 @@ def _run_to_end(
         return load_run(folder)
     if folder is not None:
         check_same_place(folder, is_on_hosts=False)
-    if (earlier := find_requeued_run(config, folder)) and is_run_finished(config, earlier):
-        return load_run(earlier)
+    if earlier := find_requeued_run(config, folder):
+        config = restore_algorithm(config, earlier)
+        if is_run_finished(config, earlier):
+            return load_run(earlier)
     if config.runtime == "memory":
         reserve_module_names(config)
     nodes = config.tree.roles if config.runtime == "process" else ["cloud"]

@@ -37,10 +37,10 @@ class Topology:
 
     >>> tree = Topology(edges=[{"name": "east", "devices": 2}], algorithm={"rounds": 5})
     >>> tree
-    Topology(demo: hier-signsgd with cnn, 1 edge and 2 devices, 5 rounds)
-    >>> tree.replace("algorithm.name=ef-lion").config.algorithm.name
-    'ef-lion'
-    >>> tree.replace(algorithm={"name": "ef-lion"}, seed=2).config.seed
+    Topology(demo: ef-muon with cnn, 1 edge and 2 devices, 5 rounds)
+    >>> tree.replace("algorithm.name=hier-sgd").config.algorithm.name
+    'hier-sgd'
+    >>> tree.replace(algorithm={"name": "hier-sgd"}, seed=2).config.seed
     2
     """
 

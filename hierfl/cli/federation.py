@@ -93,11 +93,7 @@ def run(
 
         check_same_place(out, is_on_hosts=False)
     endpoint = open_page_endpoint(page)
-    # Without --resume, the folder of a finished run is refused, whatever its nodes are.
-    if out is not None and (resume or (topology and not (out / RunFiles.SUMMARY).exists())):
-        from hierfl.cli.changed_tree import check_tree_unchanged
-
-        check_tree_unchanged("run", topology or out / RunFiles.CONFIG, sets, out)
+    _check_stored_tree(topology, sets, out, resume)
     if resume:
         topology = prepare_resume(topology, sets, out, accept_loss)
     elif accept_loss:
@@ -113,6 +109,7 @@ def run(
         config = _load_runnable_config(
             topology, [] if resume else sets, on_testbed=bool(testbed), resume=resume
         )
+        from hierfl.config.kept_settings import restore_algorithm
         from hierfl.deploy.launcher.job import find_requeued_run
         from hierfl.deploy.launcher.local import check_run_fits
         from hierfl.runs.folder import RESUME_COMMAND, is_run_finished
@@ -129,6 +126,7 @@ def run(
             claim_options |= {"source": None, "resume": config.runtime == "process"}
         # Slurm runs the same command again when it requeues a job; its run then continues.
         elif not resume and (earlier := find_requeued_run(config, out)):
+            config = restore_algorithm(config, earlier)
             if is_run_finished(config, earlier):
                 return
             out = earlier
@@ -149,6 +147,17 @@ def run(
             from hierfl.deploy.launcher.in_process import run_in_memory
 
             run_in_memory(config, folder, state)
+
+
+def _check_stored_tree(
+    topology: Path | None, sets: list[str], out: Path | None, resume: bool
+) -> None:
+    """Apply `check_tree_unchanged` to a run in `out` that the command would continue."""
+    # Without --resume, the folder of a finished run is refused, whatever its nodes are.
+    if out is not None and (resume or (topology and not (out / RunFiles.SUMMARY).exists())):
+        from hierfl.cli.changed_tree import check_tree_unchanged
+
+        check_tree_unchanged("run", topology or out / RunFiles.CONFIG, sets, out)
 
 
 def _launch_nodes(

@@ -206,6 +206,12 @@ def _keep_settings_of_run(config: Config, topology: Config, out: Path) -> Config
     from hierfl.config.kept_settings import format_set_options, restore_kept_settings
 
     config = restore_kept_settings(config, out)
+    if (algorithm := config.algorithm.name) != topology.algorithm.name:
+        log.warning(
+            "this run keeps the algorithm with which it started; only a node without a checkpoint "
+            "of it needs --set algorithm.name=%s",
+            algorithm,
+        )
     if (out / RunFiles.CONFIG).exists() and (options := format_set_options(config, topology)):
         log.warning(
             "this run keeps the settings with which it started; %s with %s",
@@ -249,11 +255,14 @@ def edge(
     folder = get_state_folder(config, state)
     if gateway:
         silence_flower_log()
+        if config.repeat is None:  # otherwise the gateway outlasts the run
+            config = _keep_algorithm_of_run(config, name, folder)
         run_gateway(config, name, folder)
         return
     start_gateway(config, name, topology, sets, folder)
     has_notified_children = config.app is not None
     with _restart_nodes_after_run(config, [name], folder, launched) as waits:
+        config = _keep_algorithm_of_run(config, name, folder)
         from hierfl.edge.main import run, wait_with_children
         from hierfl.membership.deadlines import DEVICE_STARTUP_S
         from hierfl.rounds.between_runs import announce_run_over
@@ -326,11 +335,19 @@ def device(
         for name in devices:
             config = inherit_reader_settings(config, NodeFiles(folder, name).model)
     with _restart_nodes_after_run(config, devices, folder, launched) as waits:
+        config = _keep_algorithm_of_run(config, devices[0], folder)
         if waits:
             from hierfl.clients.pause import wait_for_next_run as wait
 
             wait(config, devices, folder)
         _run_devices(config, devices, state, keep=not launched or config.has_device_models)
+
+
+def _keep_algorithm_of_run(config: Config, name: str, state: Path) -> Config:
+    """Apply `follow_parents_algorithm`; the process that only starts runs must not import gRPC."""
+    from hierfl.cli.parents_algorithm import follow_parents_algorithm
+
+    return follow_parents_algorithm(config, name, state)
 
 
 def _list_device_modes(config: Config, names: list[str], bench: bool) -> list[RunMode]:

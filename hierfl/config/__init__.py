@@ -6,8 +6,9 @@ The models. `schema` has `Config`, the whole topology. Its sections are in `sect
 
 Reading. `read` loads a file with `--set` options, in the YAML of `yaml_dialect`. `paths` resolves
 relative paths, and `error_report` turns pydantic's errors into one message. `features` and
-`conflicts` say which settings exclude each other. `dotted_keys` reads and replaces single values,
-and `secrets` keeps passwords from other nodes and other users.
+`conflicts` say which settings exclude each other, and `algorithm_choice` which algorithm a topology
+gets that names none. `dotted_keys` reads and replaces single values, and `secrets` keeps passwords
+from other nodes and other users.
 
 What follows from a topology. `tree` answers questions about parents and children, `hosts` about
 processes, `boards` about gateways, `reach` about the edges that a device may use, and `min_ballots`

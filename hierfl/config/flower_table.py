@@ -41,7 +41,7 @@ DOTTED_TOPOLOGY_KEYS = (
 """The top-level keys and whole sections of a topology that the run config has under their dotted
 names. The others are set through the run config's key `topology`."""
 
-_UNSET_KEYS = ("round_timeout", "wait_for_slow_edges")
+_UNSET_KEYS = ("name", "momentum", "tie", "round_timeout", "wait_for_slow_edges")
 """Keys that stay empty, because it matters whether the user sets them."""
 
 _APP_KEYS = f"""\

@@ -40,6 +40,11 @@ def build_json_schema() -> dict[str, Any]:
         *keys["model"]["anyOf"],
         {"type": "null"},
     ]
+    name = definitions["Algorithm"]["properties"]["name"]
+    definitions["Algorithm"]["properties"]["name"] = {
+        "description": name["description"],
+        "anyOf": [{"type": "string", "minLength": 1}, {"type": "null"}],
+    }
     keys["app"] = _allow_also_type("string", keys["app"])
     keys["format"] = {
         "type": "integer",

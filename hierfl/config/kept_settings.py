@@ -2,7 +2,7 @@
 
 With another split, a resumed run would be scored on samples that it has learnt. With another
 scaling or other class numbers, its weights would meet other inputs and outputs. With other noise,
-its epsilon would be wrong.
+its epsilon would be wrong. With another algorithm, its checkpoints would not fit.
 
 Only the cloud has the run's stored configuration; nodes that are started by hand read the user's
 topology. So a device names the keys that it leaves unset in the `options` of its
@@ -12,15 +12,21 @@ parents compare the two.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import get_args
+from typing import Any, get_args
 
 from hierfl.config.boards import list_boards
-from hierfl.config.dotted_keys import find_key_section, is_key_unset, replace_config_values
+from hierfl.config.dotted_keys import (
+    find_key_section,
+    flatten_to_dotted_keys,
+    is_key_unset,
+    replace_config_values,
+)
 from hierfl.config.environment import UNSET_OPTION, EnvironmentFingerprint
 from hierfl.config.schema import Config
 from hierfl.config.stored_config import read_run_release, read_stored_config
+from hierfl.migrate.run_config import FORMER_DEFAULT_ALGORITHM, had_former_default
 from hierfl.raw_config import get_dotted_value
 from hierfl.version import __version__
 
@@ -58,8 +64,37 @@ def inherit_reader_settings(config: Config, folder: Path) -> Config:
 
 
 def restore_kept_settings(config: Config, folder: Path) -> Config:
-    """Fill the unset `KEPT_KEYS` from the run in a folder, if there is one."""
-    return _fill_unset_keys(config, folder, KEPT_KEYS)
+    """Fill the unset `KEPT_KEYS` and the algorithm from the run in a folder, if there is one."""
+    return _fill_unset_keys(restore_algorithm(config, folder), folder, KEPT_KEYS)
+
+
+def restore_algorithm(config: Config, folder: Path) -> Config:
+    """Apply `keep_former_algorithm` to the run in a folder, if an earlier release began it."""
+    if config.algorithm.is_named or not had_former_default(read_run_release(folder)):
+        return config
+    return keep_former_algorithm(config, flatten_to_dotted_keys(read_stored_config(folder)))
+
+
+def keep_former_algorithm(config: Config, stored: Mapping[str, Any]) -> Config:
+    """Give a topology that names no algorithm the former default, if a stored run has that one.
+
+    The run's rate stays too, unless the topology has one.
+
+    Args:
+        config: the configuration, resolved or not.
+        stored: the run's settings by dotted key.
+    """
+    algorithm = config.algorithm
+    if config.app is not None or algorithm.is_named or algorithm.name == FORMER_DEFAULT_ALGORITHM:
+        return config
+    if stored.get("algorithm.name") != FORMER_DEFAULT_ALGORITHM:
+        return config
+    values = {"algorithm.name": FORMER_DEFAULT_ALGORITHM}
+    for key in ("lr", "adapt_lr"):
+        is_written = key in algorithm.model_fields_set and getattr(algorithm, key) is not None
+        if not is_written and f"algorithm.{key}" in stored:
+            values[f"algorithm.{key}"] = stored[f"algorithm.{key}"]
+    return replace_config_values(config, values)
 
 
 def restore_derived_values(topology: Config, folder: Path) -> Config:

@@ -27,7 +27,6 @@ data:
   partition: {kind: iid}        # {kind: own} if each device has its own data
   validation: 0.1               # the share that is held out for evaluation
 algorithm:
-  name: ef-lion                 # `hierfl list algorithms`
   edge_steps: 10                # the steps of an edge in a round
   rounds: 20                    # the averages at the cloud
 edges:

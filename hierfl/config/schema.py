@@ -19,6 +19,7 @@ from pydantic import (
 
 from hierfl.config.adapt_section import AdaptationSettings, expand_adapt_shorthand
 from hierfl.config.addresses import split_address
+from hierfl.config.algorithm_choice import choose_algorithm
 from hierfl.config.boards import check_board_names, list_gateway_addresses
 from hierfl.config.conflicts import KEYS_REPLACED_BY_APP, check_key_conflicts
 from hierfl.config.data_section import Data
@@ -237,6 +238,9 @@ class Config(ConfigSection):
         _check_named_nodes(self)
         _check_counts_by_device(self)
         check_board_names(self.tree)
+        if self.app is None and not self.algorithm.is_named:
+            # The model is frozen, and a validator cannot return another object to `__init__`.
+            vars(self)["algorithm"] = self.algorithm.fill_defaults(name=choose_algorithm([self]))
         if (info.context or {}).get(CHECKS_CONFLICTS, True):
             check_key_conflicts(self)
         if self.privacy is not None:
@@ -256,13 +260,17 @@ class Config(ConfigSection):
         """Return the YAML of `to_yaml` with `***` in place of secrets, for others to read."""
         return _dump_yaml(make_format_header() | hide_value_secrets("", self._to_raw_config()))
 
-    def to_node_yaml(self, *, includes_cloud: bool = False) -> str:
+    def to_node_yaml(self, *, includes_cloud: bool = False, leaves_choice: bool = False) -> str:
         """Return the YAML that is sent to other nodes.
 
         Args:
             includes_cloud: whether the cloud reads it too, and so needs its own keys.
+            leaves_choice: whether an algorithm that is not named stays so. A cloud can then
+                continue a run with that run's algorithm, and begin the next one with the default.
         """
         tree = self._to_raw_config()
+        if leaves_choice and self.app is None and not self.algorithm.is_named:
+            tree["algorithm"] = self.algorithm.model_dump(mode="json", exclude_unset=True)
         if not includes_cloud:
             tree["cloud"]["strategy"] = None
         return _dump_yaml(make_format_header() | tree)

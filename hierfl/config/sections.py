@@ -138,7 +138,8 @@ class Algorithm(ConfigSection):
     """The training algorithm.
 
     Attributes:
-        name: a built-in algorithm, or your own, `module:class`.
+        name: a built-in algorithm, or your own, `module:class`; null: the first of `ef-muon`,
+            `ef-lion` and `hier-signsgd` that uses all keys of the topology and conflicts with none.
         lr: the learning rate; null: the algorithm's default.
         adapt_lr: whether the cloud lowers `lr` if it is too high for the model; null: true unless
             `lr` is set.
@@ -172,7 +173,7 @@ class Algorithm(ConfigSection):
             or pattern like `batch_size`; a device without either has the default.
     """
 
-    name: NonEmptyText = "hier-signsgd"
+    name: NonEmptyText = "ef-muon"  # `Config` puts its choice here
     lr: Annotated[Float, Field(gt=0)] | None = None
     adapt_lr: Bool | None = None
     schedule: Annotated[NonEmptyText, AfterValidator(_validate_schedule)] = "cosine"
@@ -190,6 +191,24 @@ class Algorithm(ConfigSection):
     warmup: Annotated[Int, Field(ge=0)] = 0
     lr_factors: dict[NonEmptyText, Annotated[Float, Field(gt=0)]] = Field(default_factory=dict)
     options: AlgorithmOptions = Field(default_factory=dict)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_null_name(cls, keys: Any) -> Any:
+        if isinstance(keys, dict) and keys.get("name", "") is None:
+            return {key: value for key, value in keys.items() if key != "name"}
+        return keys
+
+    @property
+    def is_named(self) -> bool:
+        """Whether `name` is given, and not the answer of `choose_algorithm`."""
+        return "name" in self.model_fields_set
+
+    def fill_defaults(self, **values: object) -> Algorithm:
+        """Return a copy with values that hierfl has chosen, and that do not count as written."""
+        filled = self.model_copy(update=values)
+        filled.model_fields_set.difference_update(values)
+        return filled
 
     def batch_size_of(self, device: str) -> int:
         """Return the number of samples in a device's minibatch, if the device has that many.

@@ -15,6 +15,7 @@ from typing import Any
 
 from hierfl.code_copy import freeze_user_code
 from hierfl.config import load_config
+from hierfl.config.algorithm_choice import choose_algorithm
 from hierfl.deploy.ssh.trials.runner import HostRunner
 from hierfl.errors import ConfigError
 from hierfl.experiments.code_versions import describe_code_versions, exclude_other_code
@@ -42,6 +43,7 @@ from hierfl.experiments.trials import (
     make_folder_name,
     make_trial,
     make_trial_in_folder,
+    name_trial_algorithm,
     prepare_trial_place,
     run_trials,
 )
@@ -98,6 +100,9 @@ def run_sweep(
         load_trial_config(topology, [*place, *_format_overrides(setting)], out)
         for setting in settings
     ]
+    # The table must show the effect of the grid's keys, and not that of another algorithm.
+    algorithm = choose_algorithm([config for config in configs if not config.algorithm.is_named])
+    configs = [name_trial_algorithm(config, algorithm) for config in configs]
     trials = []
     registry = TrialRegistry(out, topology, overrides)
     with registry.lock_and_load():

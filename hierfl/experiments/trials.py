@@ -27,7 +27,7 @@ from hierfl.api.run import run
 from hierfl.config import Config, load_config
 from hierfl.config.dotted_keys import flatten_to_dotted_keys, replace_config_values
 from hierfl.config.hosts import can_use_any_gpu
-from hierfl.config.kept_settings import restore_kept_settings
+from hierfl.config.kept_settings import restore_algorithm, restore_kept_settings
 from hierfl.config.paths import make_paths_absolute
 from hierfl.config.read import read_raw_config
 from hierfl.deploy.ssh.trials.runner import HostRunner, TrialFailed
@@ -211,7 +211,23 @@ def _keep_experiment_settings(config: Config, experiment: Path) -> Config:
     The trials are compared with each other, so all of them must be scored on the same samples.
     """
     first_config = min(experiment.glob(f"*/{RunFiles.CONFIG}"), default=None)
-    return config if first_config is None else restore_kept_settings(config, first_config.parent)
+    if first_config is None:
+        return config
+    kept = restore_algorithm(config, first_config.parent).algorithm
+    if kept.is_named:  # without the first trial's rate, which can depend on its model
+        config = name_trial_algorithm(config, kept.name)
+    return restore_kept_settings(config, first_config.parent)
+
+
+def name_trial_algorithm(config: Config, name: str) -> Config:
+    """Return a resolved configuration with one of the default algorithms, unless it names one."""
+    settings = config.algorithm
+    if settings.is_named or config.app is not None:
+        return config
+    values: dict[str, object] = {"algorithm.name": name}
+    if "lr" not in settings.model_fields_set:
+        values["algorithm.lr"] = None
+    return resolve_config(replace_config_values(config, values))
 
 
 def _flatten_config(config: Config) -> dict[str, Any]:

@@ -54,6 +54,9 @@ R = TypeVar("R", pb.EnrolRequest, pb.Waiting, pb.ModelRequest)
 MAX_PEER_NAME_CHARS = 64
 """The maximum number of characters of an unknown peer's name that are accepted or shown."""
 
+OTHER_CONFIG = "has another configuration than this federation"
+"""The part of a refusal by which a child recognizes that the digests differ."""
+
 REFUSAL_DELAY_S = 0.25
 """Seconds before a refusal is sent.
 
@@ -317,17 +320,22 @@ class AdmissionPolicy:
             keys = describe_digest_difference(hello.plan, self.plan)
             difference = f" (it differs in {keys})" if keys else ""
             raise AdmissionRefused(
-                f"{hello.name} has another configuration than this federation{difference}: "
-                + self._suggest_config_fix(hello)
+                f"{hello.name} {OTHER_CONFIG}{difference}: {self._suggest_config_fix(hello)}"
             )
 
     def _suggest_config_fix(self, hello: pb.Hello) -> str:
         """Return the remedy for a child whose configuration differs."""
         ours = ConfigDigest.from_text(self.plan)
         theirs = ConfigDigest.from_text(hello.plan)
-        if not (ours and theirs and {*ours.find_differing_keys(theirs)} <= {*DERIVED_KEYS}):
-            return "use the same topology file on all nodes"
-        return f"start it with {self.derived_options}"
+        remedy = "use the same topology file on all nodes"
+        if ours is None or theirs is None:
+            return remedy
+        keys = {*ours.find_differing_keys(theirs)}
+        if keys <= {*DERIVED_KEYS}:
+            return f"start it with {self.derived_options}"
+        if "algorithm.name" in keys:  # a continued run can have another one than the default
+            return f"{remedy}, and name the run's algorithm in it"
+        return remedy
 
     def _check_model_and_environment(self, hello: pb.Hello) -> None:
         """Raise AdmissionRefused if the child's model, code or data differ from the cloud's."""

@@ -32,6 +32,9 @@ FORMAT_VERSION = 9
 FIRST_RELEASE = "0.1.0"
 """The release of a stored file that names none."""
 
+FORMER_DEFAULT_ALGORITHM = "hier-signsgd"
+"""The algorithm of each topology that named none, in the releases of `had_former_default`."""
+
 _COMMON_KEYS = {"name", "runtime", "restart", "quorum", "security", "cloud", "edges", "reach"}
 
 _FORMAT_1_KEY_SETS = (
@@ -135,9 +138,14 @@ def migrate_run_values(
         current: the values with which it is to go on.
     """
     kinds = stored.get("privacy.kind"), stored.get("data.partition.kind")
-    if kinds == ("secure-sum", "own") and re.match(r"0\.(\d|1[0-2])\.", release):
+    if kinds == ("secure-sum", "own") and _is_before_0_13(release):
         return {**stored, "weights": current.get("weights")}
     return dict(stored)
+
+
+def had_former_default(release: str) -> bool:
+    """Return whether `FORMER_DEFAULT_ALGORITHM` was a release's default, as it was up to 0.12.0."""
+    return _is_before_0_13(release)
 
 
 def describe_reader_changes(tree: Mapping[str, Any]) -> str:
@@ -146,6 +154,10 @@ def describe_reader_changes(tree: Mapping[str, Any]) -> str:
     return "; ".join(
         text for since, text in _READER_CHANGES_BY_FORMAT.items() if stored_format < since
     )
+
+
+def _is_before_0_13(release: str) -> bool:
+    return re.match(r"0\.(\d|1[0-2])\.", release) is not None
 
 
 def _migrate_to_format_3(tree: RawConfig) -> None:

@@ -296,22 +296,13 @@ def resolve_config(config: Config) -> Config:
         refuse_plain_text_exposure(config)
         return config
     algorithm_type = load_algorithm_class(config.algorithm.name)
-    adapt = config.algorithm.adapt_lr
-    if adapt is None:
-        adapt = (
-            config.algorithm.lr is None
-            and takes_even_steps(config, algorithm_type)
-            and not config.overlap.rounds
-        )
     defaults = {
-        "algorithm.lr": config.algorithm.lr or get_default_lr(config, algorithm_type),
-        "algorithm.adapt_lr": adapt,
         "downlink.codec": config.downlink.codec or algorithm_type.downlink,
         "uplink.codec": config.uplink.codec or algorithm_type.uplink,
     }
     if _needs_equal_weights(config):
         defaults["weights"] = "equal"
-    resolved = replace_config_values(config, defaults)
+    resolved = replace_config_values(fill_default_rates(config), defaults)
     if find_conflicts(setup := find_run_setup(config)):
         raise ConflictError(setup)
     resolved = resolve_privacy_noise(resolved)
@@ -326,6 +317,24 @@ def resolve_config(config: Config) -> Config:
     if config.runtime == "process":
         refuse_plain_text_exposure(config)
     return resolved
+
+
+def fill_default_rates(config: Config) -> Config:
+    """Fill in `algorithm.lr` and `algorithm.adapt_lr` where they are null."""
+    settings = config.algorithm
+    if config.app is not None or None not in (settings.lr, settings.adapt_lr):
+        return config
+    algorithm_type = load_algorithm_class(settings.name)
+    defaults: dict[str, object] = {}
+    if settings.lr is None:
+        defaults["lr"] = get_default_lr(config, algorithm_type)
+    if settings.adapt_lr is None:
+        defaults["adapt_lr"] = (
+            settings.lr is None
+            and takes_even_steps(config, algorithm_type)
+            and not config.overlap.rounds
+        )
+    return replace_config_values(config, {"algorithm": settings.fill_defaults(**defaults)})
 
 
 def _needs_equal_weights(config: Config) -> bool:

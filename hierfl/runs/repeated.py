@@ -121,13 +121,14 @@ class NextRun:
         next_folder = locate_next_run(last)
         clock = RepeatSchedule(repeat, read_start_time(last))
         is_finished = (last / RunFiles.SUMMARY).exists()
+        resumed = restore_kept_settings(config, last)
         if (
             not is_finished
             and clock.compute_seconds_left(time.time()) > 0
-            and _has_same_config(config, last)
+            and _has_same_config(resumed, last)
             and not (new_start and has_other_start(last, new_start))
         ):
-            return cls(restore_kept_settings(config, last), last, last)
+            return cls(resumed, last, last)
         config = inherit_reader_settings(config, last if model is None else model.parent)
         if not is_finished or (new_start is not None and not has_tried_start(last, new_start)):
             return cls(config, next_folder, last)

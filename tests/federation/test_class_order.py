@@ -15,7 +15,6 @@ from hierfl.learning.inference.evaluate_files import evaluate_saved_model
 from hierfl.rounds.enrolment import describe_incompatibility
 from tests.support.samples.class_loaders import NAMES, Moves, make_topology, read_answers
 from tests.support.suite.expected_warnings import (
-    LACKING_CLASSES,
     RENUMBERED_CLASSES,
     SAME_DATA,
     UNUSED_LOADER_SETTING,
@@ -87,9 +86,9 @@ def test_a_model_needs_no_outputs_for_last_classes_without_samples(tmp_path, par
 
 def test_nodes_that_share_data_take_the_clouds_order(tmp_path, caplog):
     topology = make_topology("dirichlet", form="ordered")
-    train(topology, tmp_path / "equal", LACKING_CLASSES)
+    train(topology, tmp_path / "equal")
     topology = make_topology("dirichlet", form="ordered", nodes={"b": {"classes": NAMES[::-1]}})
-    train(topology, tmp_path / "other", LACKING_CLASSES)
+    train(topology, tmp_path / "other")
     assert "b: its classes are renumbered, in the order 0 'walk'" in caplog.text
     assert len({file.read_bytes() for file in tmp_path.glob("*/model.safetensors")}) == 1
 

@@ -44,7 +44,13 @@ KEYS = {
     "runtime": "memory",
     "model": OWN + "build_linear",
     "data": {"dataset": OWN + "load", "partition": {"kind": "own"}, "standardize": "none"},
-    "algorithm": {"lr": LR, "schedule": "constant", "edge_steps": STEPS, "rounds": ROUNDS},
+    "algorithm": {
+        "name": "hier-signsgd",
+        "lr": LR,
+        "schedule": "constant",
+        "edge_steps": STEPS,
+        "rounds": ROUNDS,
+    },
     "downlink": {"codec": "float32"},
     "edges": [{"name": edge, "devices": 3} for edge in project.EDGES],
 }

@@ -23,7 +23,6 @@ from hierfl.planning.plan import make_plan, resolve_config
 from hierfl.protocol.messages import Base
 from hierfl.protocol.vectors import vector_to_bytes
 from hierfl.runs.model_folder import read_run_info
-from tests.support.suite.expected_warnings import LACKING_CLASSES, allow_warnings, expect_warnings
 
 SETS = [
     "data.dataset=tests.support.samples.tiny:load",
@@ -41,7 +40,6 @@ def trainer_of(config: Config, name: str) -> DeviceTrainer:
     return make_trainer(config, name, data, require_facts(data))
 
 
-@expect_warnings(LACKING_CLASSES)
 def test_devices_evaluate_and_no_other_node_has_them(tmp_path: Path) -> None:
     """The cloud's copy is the initial one, so nobody takes its model for a whole one."""
     config = resolve_config(load_config(None, SETS))
@@ -53,7 +51,6 @@ def test_devices_evaluate_and_no_other_node_has_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.medium
-@allow_warnings(LACKING_CLASSES)
 def test_devices_of_a_simulation_keep_their_best_models(tmp_path: Path) -> None:
     config = load_config(None, [*SETS, "evaluate.keep_best=true", "algorithm.rounds=3"])
     done: Any = run(config.model_dump(mode="json"), out=tmp_path, progress=False)
@@ -67,7 +64,7 @@ def test_devices_of_a_simulation_keep_their_best_models(tmp_path: Path) -> None:
 
 
 def test_a_device_keeps_them_in_its_checkpoint_and_its_model(tmp_path: Path) -> None:
-    config = resolve_config(load_config(None, SETS))
+    config = resolve_config(load_config(None, [*SETS, "algorithm.name=hier-signsgd"]))
 
     def device() -> tuple[TrainingDevice, DeviceTrainer]:
         trainer = trainer_of(config, "east-0")

@@ -110,7 +110,7 @@ def test_the_bytes_of_integer_ballots_are_as_planned(name: str) -> None:
 def test_crashes_show_no_vote_and_change_no_bit(
     sets: list[str], masks: dict[frozenset[bytes], bytes]
 ) -> None:
-    sets = ["edges.0.devices=3", "edges.1.devices=4", *sets]
+    sets = ["algorithm.name=hier-signsgd", "edges.0.devices=3", "edges.1.devices=4", *sets]
     names = [name for name in load_config(None, sets).tree.roles if name != "cloud"]
     with TemporaryDirectory() as folder:
         expected, _ = run({}, False, sets, Path(folder))

@@ -125,7 +125,9 @@ def test_a_slow_device_that_moves_has_lost_no_state(tmp_path, caplog):
 def test_energy_is_power_times_busy_time(tmp_path):
     power = ["watts={a-*: 2, a-0: 5}", "radio_watts={b-*: {send: 3, receive: 1}}"]
     links = "links.device={up: 10kbit, down: 20kbit, delay: 1s}"
-    result = run(tmp_path, *TREE, "speeds={'*': 500ms}", links, *power)
+    result = run(
+        tmp_path, *TREE, "algorithm.name=hier-signsgd", "speeds={'*': 500ms}", links, *power
+    )
     *_, before, last = (line["node_costs"] for line in result.metrics)
     down, up = list_device_messages(result, 1)
     radio = 3 * (3 * count_wire_bits(up, down) / 10e3 + 1 * count_wire_bits(down, up) / 20e3)

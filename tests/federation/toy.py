@@ -144,10 +144,12 @@ def toy(
     buffers: int = 0,
     state: Path | None = None,
 ) -> Toy:
-    """Build the default tree (east-0..2, west-0..2) over toy trainers; `state` has checkpoints."""
-    config = resolve_config(
-        load_config(None, ["algorithm.edge_steps=4", "algorithm.rounds=3", *sets])
-    )
+    """Build the default tree (east-0..2, west-0..2) over toy trainers; `state` has checkpoints.
+
+    Unless `sets` name another algorithm, it takes a majority vote, whose bits tests can predict.
+    """
+    usual = ["algorithm.name=hier-signsgd", "algorithm.edge_steps=4", "algorithm.rounds=3"]
+    config = resolve_config(load_config(None, [*usual, *sets]))
     names = config.tree.devices
     trainers = {
         name: ToyTrainer(

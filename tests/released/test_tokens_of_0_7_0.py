@@ -92,6 +92,7 @@ def test_a_device_without_the_kept_setting_is_refused(tmp_path, type_in):
     type_in("run tree.yaml --out run", "d4f9bb24")
     (tmp_path / "run/summary.json").unlink()
     sets = [f"--set={key}.address={reserve_address()}" for key in ("cloud", "edges.0")]
+    sets.append("--set=algorithm.name=hier-signsgd")  # these nodes have no checkpoints of the run
     with (
         started("cloud", "tree.yaml", "--out=run", *sets, cwd=tmp_path),
         started("edge", "tree.yaml", "--name=east", *sets, cwd=tmp_path),

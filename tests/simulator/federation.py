@@ -258,7 +258,12 @@ def _complete_topology(schedule: Schedule) -> dict[str, Any]:
     """Return a schedule's topology with the task, the algorithm and addresses."""
     keys = schedule.topology
     task = "TinySharedTask" if "data" in keys else "TinyTask"
-    algorithm = {"rounds": schedule.rounds, "edge_steps": 2, "batch_size": 4, "momentum": 0.9}
+    algorithm = {
+        "rounds": schedule.rounds,
+        "edge_steps": 2,
+        "batch_size": 4,
+        "name": "hier-signsgd",
+    }
     topology = {
         "model": "linear",
         "task": f"hierfl.simulated_tasks:{task}",

@@ -33,7 +33,7 @@ def test_a_notebook_runs_and_shows_tables_and_curves(
     shown = [outputs(cell) for cell in notebook.cells if cell.cell_type == "code"]
     first, table, figure, model, compared = shown
     assert any("<progress" in text and "round 8 of 8" in text for text in first)
-    assert any("model SHA-256" in text and "data:image/png" in text for text in first)
+    assert any("hash of the weights" in text and "data:image/png" in text for text in first)
     assert not any("INFO" in text for text in first)
     assert any("bytes.device_up" in text for text in table)
     assert any(text.startswith("iVBOR") for text in figure)

@@ -32,7 +32,7 @@ LONG = [
 
 @pytest.mark.medium
 def test_processes_and_memory_give_the_same_bits_run_after_run(tmp_path: Path) -> None:
-    rounds = [*DIGITS, "--set", "algorithm.rounds=3"]
+    rounds = [*DIGITS, "--set", "algorithm.rounds=3", "--set", "algorithm.name=hier-signsgd"]
     runs = {"process": [], "memory": ["--set", "runtime=memory"]}
     for name, sets in runs.items():
         done = hierfl("run", *rounds, *sets, "--out", str(tmp_path / name))

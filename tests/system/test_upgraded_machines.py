@@ -62,11 +62,12 @@ def test_the_run_goes_on_from_its_saved_rounds(tmp_path, tmp_path_factory, repea
         hub, kitchen, attic = lab.machines.values()
         federation = Federation(lab, tmp_path, CHAIN)
         federation.tree |= {"name": "shelf", "model": "nets:Net"}
-        federation.tree["algorithm"]["rounds"] = 6
+        federation.tree["algorithm"] |= {"name": "hier-signsgd", "rounds": 6}
         federation.write()
         (tmp_path / "nets.py").write_text(NETWORK)
         expected_model = federation.memory()
-        federation.tree["repeat"] = repeat
+        # No name: the run must keep the default of 0.12.0.
+        federation.tree |= {"repeat": repeat, "algorithm": {"rounds": 6, "edge_steps": 4}}
         federation.write()
         constraints = f"--constraints={pin_installed_torch(tmp_path)}"
 
@@ -133,5 +134,7 @@ def train_again_and_purge(federation: Federation, hub: Machine, run: Path) -> No
     runs = {file.parent for file in (hub.root / RUNS).rglob("summary.json")}
     other_name = "2" if federation.tree["repeat"] else f"{run.name}.earlier-1"
     assert runs == {run, run.with_name(other_name)}
+    summaries = [json.loads((folder / "summary.json").read_text()) for folder in runs]
+    assert {summary["algorithm"] for summary in summaries} == {"hier-signsgd", "ef-muon"}
     federation.deploy("remove", "--purge", "--yes").check_returncode()
     assert not (hub.root / RUNS).exists()

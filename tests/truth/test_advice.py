@@ -130,24 +130,24 @@ OWN = {"partition": {"kind": "own"}, "validation": 0.2}
 
 
 def make_classifier(data, **keys):
-    algorithm = {"rounds": 1, "edge_steps": 1} | keys.pop("algorithm", {})
+    algorithm = {"name": "hier-signsgd", "rounds": 1, "edge_steps": 1} | keys.pop("algorithm", {})
     keys = {"runtime": "memory", "model": "linear", "edges": CLUSTERS} | keys
     return hierfl.Topology(data=data, algorithm=algorithm, **keys)
 
 
 def read_advised_options(printed):
-    """Return the `--set` options with which "What next?" advises ef-lion."""
+    """Return the `--set` options with which "What next?" advises the default."""
     return re.findall(r"--set (algorithm\S+)", printed.partition("What next?")[2])
 
 
 @pytest.mark.medium
 @allow_warnings(LACKING_CLASSES)
-def test_ef_lion_is_advised_under_dirichlet_and_gains_accuracy(capsys):
+def test_the_default_is_advised_under_dirichlet_and_gains_accuracy(capsys):
     edges = [{"name": "east", "devices": 8}]
     topology = make_classifier(DIRICHLET, edges=edges, algorithm={"rounds": 20, "edge_steps": 15})
     voted = hierfl.run(topology, out="voted")
     options = read_advised_options(capsys.readouterr().out)
-    assert options == ["algorithm.name=ef-lion"]
+    assert options == ["algorithm.name=ef-muon"]
     advised = hierfl.run(topology.replace(*options), out="advised")
     assert not read_advised_options(capsys.readouterr().out)
     assert advised.summary["accuracy"] > voted.summary["accuracy"] + 0.02
@@ -171,7 +171,7 @@ def test_the_advised_options_run(keys, capsys):
     hierfl.run(topology, out="voted")
     options = read_advised_options(capsys.readouterr().out)
     advised = hierfl.run(topology.replace(*options), out="advised")
-    assert (advised.config.algorithm.name, advised.config.algorithm.lr) == ("ef-lion", 0.0015)
+    assert (advised.config.algorithm.name, advised.config.algorithm.lr) == ("ef-muon", 0.004)
     assert "algorithm_advice" not in advised.summary
 
 
@@ -191,9 +191,9 @@ def test_the_advised_options_run(keys, capsys):
     ids=["small IID", "no majority", "noise", "own IID", "own and masked"],
 )
 @allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE, UNCOVERED_CLASS, UNUSUAL_PRIVATE_DATA)
-def test_ef_lion_is_not_advised(data, keys, capsys):
+def test_the_default_is_not_advised(data, keys, capsys):
     hierfl.run(make_classifier(data, **keys), out="run")
-    assert "ef-lion" not in capsys.readouterr().out.partition("What next?")[2]
+    assert "ef-muon" not in capsys.readouterr().out.partition("What next?")[2]
 
 
 @pytest.mark.parametrize(
@@ -204,8 +204,8 @@ def test_ef_lion_is_not_advised(data, keys, capsys):
     ],
 )
 @allow_warnings(CONSTANT_COLUMN, LACKING_CLASSES, NO_BETTER_THAN_BASELINE, UNCOVERED_CLASS)
-def test_ef_lion_is_advised_for_devices_own_data(runtime, capsys):
+def test_the_default_is_advised_for_devices_own_data(runtime, capsys):
     edges = [{"name": "north", "edges": CLUSTERS}]
     topology = make_classifier(OWN | {"dataset": own.load_skewed_digits}, edges=edges)
     hierfl.run(topology, runtime=runtime, out="run")
-    assert read_advised_options(capsys.readouterr().out) == ["algorithm.name=ef-lion"]
+    assert read_advised_options(capsys.readouterr().out) == ["algorithm.name=ef-muon"]

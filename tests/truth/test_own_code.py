@@ -53,7 +53,13 @@ def make_topology(name, is_own=False, data=None, **keys):
         "task": row.task if isinstance(row.task, str) else f"{MODULE}:{own_code.TASK_NAMES[name]}",
         "model": {f"{MODULE}:build": {"row": name}},
         "data": {"dataset": loader, "partition": partition, **row.data, **(data or {})},
-        "algorithm": {"lr": 0.03, "edge_steps": 4, "rounds": 2, "batch_size": 16},
+        "algorithm": {
+            "name": "hier-signsgd",
+            "lr": 0.03,
+            "edge_steps": 4,
+            "rounds": 2,
+            "batch_size": 16,
+        },
         "edges": [{"name": "east", "devices": DEVICES}],
     }
     return hierfl.Topology(**settings | keys)

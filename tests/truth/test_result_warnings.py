@@ -115,6 +115,7 @@ def test_a_resumed_run_keeps_what_its_enrolment_has_found(monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]), prepend=os.pathsep)
     data = {"dataset": own.load_same_digits, "partition": {"kind": "own"}, "validation": 0.2}
     topology = make_topology(runtime="process", model="linear", data=data, edges=EDGES)
+    topology = topology.replace("algorithm.name=hier-signsgd")  # a majority vote gets advice
     with pytest.warns(hierfl.ResultWarning, match="have the same data"):
         first = hierfl.run(topology, out="run")
     done = harness.hierfl(

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from hierfl.code_copy import freeze_user_code
 from hierfl.config import Config
+from hierfl.config.kept_settings import restore_algorithm
 from hierfl.deploy.ssh.trials.runner import HostRunner
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
@@ -28,7 +29,7 @@ def choose_run_folder(config: Config) -> Path:
     for folder in sorted(runs.glob(f"{config.name}-{'[0-9]' * 8}-{'[0-9]' * 6}"), reverse=True):
         with suppress(ConfigError):
             if find_pending_attempt(folder):
-                check_unchanged(config, folder)
+                check_unchanged(restore_algorithm(config, folder), folder)
                 return folder
     return runs / f"{config.name}-{datetime.now():%Y%m%d-%H%M%S}"
 
@@ -49,6 +50,7 @@ def run_once(
     Raises:
         HierflError: if the run fails, or `folder` has another run.
     """
+    config = restore_algorithm(config, folder)
     with HostRunner(
         hosts, folder, topology, password, is_experiment=False, progress=progress
     ) as runner:

@@ -140,7 +140,8 @@ class Site:
 
 
 def make_keys(site: Site, task: str = "classification", **algorithm: Any) -> dict[str, Any]:
-    algorithm = {"lr": 0.03, "batch_size": 8, "edge_steps": 8, "rounds": 6, **algorithm}
+    usual = {"name": "hier-signsgd", "lr": 0.03, "batch_size": 8, "edge_steps": 8, "rounds": 6}
+    algorithm = usual | algorithm
     keys = make_topology(site.folder / "data", task, algorithm=algorithm)
     if task == "classification":
         keys["model"] = {"mlp": {"hidden": [8]}}

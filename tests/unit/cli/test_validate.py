@@ -15,9 +15,8 @@ from tests.unit.conftest import Run
 
 
 def test_validate_shows_the_tree_and_the_bytes(hierfl: Run, topology: Path) -> None:
-    code, out, err = hierfl(
-        "validate", topology, "--set", "model=mlp", "--set", "edges.east.devices=12"
-    )
+    sets = ("model=mlp", "edges.east.devices=12", "algorithm.name=hier-signsgd")
+    code, out, err = hierfl("validate", topology, *(f"--set={text}" for text in sets))
     assert (code, err) == (0, "")
     lines = [line.rstrip() for line in out.splitlines()]
     assert lines[0] == "demo: hier-signsgd, lr 0.001 (cosine), 40 rounds of 15 steps"
@@ -80,6 +79,7 @@ def test_validate_shows_the_samples_of_each_device(hierfl: Run, tmp_path: Path) 
 
 def test_validate_counts_the_devices_that_are_drawn(hierfl: Run, topology: Path) -> None:
     sets = ("--set", "algorithm.participation=0.25", "--set", "edges.east.devices=10")
+    sets += ("--set", "algorithm.name=hier-signsgd")
     code, out, _ = hierfl("validate", topology, "--set", "model=mlp", *sets)
     assert code == 0
     assert "25% of each edge's devices in a round" in out

@@ -79,7 +79,7 @@ def test_the_benchmarks_printed_text() -> None:
         config, "east-0", benchmark_device(config, "east-0", seconds=0.01)
     )
     assert head.startswith("east-0: mlp of ") and "batch 64, 1 torch thread" in head
-    assert "ms" in gradient and "hier-signsgd" in vote
+    assert "ms" in gradient and "ef-muon" in vote
     assert "a step" in sends and "Mbit/s" in sent
     assert "6 steps in 0:00" in pace and "all 5 devices on" in pace
     assert memory.endswith(("MB at its peak", "GB at its peak"))

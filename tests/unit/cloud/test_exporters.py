@@ -335,7 +335,7 @@ def shown_by_mlflow(uri: str, rounds: tuple[int, ...]) -> None:
     (run,) = client.search_runs([experiment.experiment_id])
     assert run.info.status == "FINISHED"
     assert run.data.tags["model_sha256"] == finished().summary.model_sha256
-    assert run.data.params["algorithm.name"] == "hier-signsgd"
+    assert run.data.params["algorithm.name"] == "ef-muon"
     assert not any(key.startswith(("metrics.", "notify", "security")) for key in run.data.params)
     for name in flatten_round_metrics(evaluated(1).metrics):
         points = client.get_metric_history(run.info.run_id, name)

@@ -76,7 +76,7 @@ def test_the_defaults() -> None:
         device: cpu
         threads: null
         algorithm:
-          name: hier-signsgd
+          name: ef-muon
           lr: null
           adapt_lr: null
           schedule: cosine

@@ -39,7 +39,7 @@ def make_topology(folder, **keys):
             "dataset": {"csv": {"target": "state"}},
             "partition": {"kind": "own"},
         },
-        "algorithm": {"edge_steps": 2, "rounds": 1},
+        "algorithm": {"name": "hier-signsgd", "edge_steps": 2, "rounds": 1},
         "edges": [{"name": "e", "devices": ["a", "b", "c"]}],
     } | keys
 
@@ -95,7 +95,7 @@ def test_validate_and_run_warn_about_an_outvoted_class(tmp_path, caplog):
     write_logs(tmp_path, {"a": 0, "b": 0, "c": 40})
     topology = make_topology(tmp_path)
     (warning,) = perform_dry_run(make_config(topology)).data_warnings
-    assert WARNING in warning and "the algorithm ef-lion" in warning
+    assert WARNING in warning and "the default algorithm" in warning
     run(topology, out=tmp_path / "run")
     assert WARNING in caplog.text
 
@@ -110,9 +110,10 @@ def test_partition_of_a_shared_data_set_is_checked(tmp_path):
 @pytest.mark.parametrize(
     ("algorithm", "holders", "remedy"),
     [
-        ({}, "a", "Try the algorithm ef-lion; if it still misses a class"),
-        ({}, "ab", None),
-        ({"name": "distributed-lion"}, "a", "ef-lion"),
+        ({"name": "hier-signsgd"}, "a", "Try the default algorithm, ef-muon; if it still misses"),
+        ({"name": "hier-signsgd"}, "ab", None),
+        ({"name": "distributed-lion"}, "a", "ef-muon"),
+        ({}, "a", None),
         ({"name": "hier-sgd"}, "a", None),
         ({"name": "ef-lion", "options": {"aggregation": "median"}}, "a", "aggregation: mean"),
     ],

@@ -266,7 +266,8 @@ PUMPS = {"csv": {"target": "state", "categories": "hall"}}
 @expect_warnings(NOTHING_HELD_OUT, SAME_DATA)
 def test_a_column_of_texts_beside_numbers_and_categories(hierfl: Run) -> None:
     tables()
-    run(config_of(PUMPS, WORDS, {"algorithm": {"rounds": 8, "lr": 0.01}}), out="run")
+    algorithm = {"name": "hier-signsgd", "rounds": 8, "lr": 0.01}
+    run(config_of(PUMPS, WORDS, {"algorithm": algorithm}), out="run")
     model, new = load_model("run"), NEW | {"hall": ["x"] * 3}
     assert model.facts.sources == ("heat", "hall", "Note") and model.facts.shape == (1 + 3 + 32,)
     assert "motor" not in Path("run/facts.json").read_text(), "texts do not leave their device"

@@ -99,7 +99,10 @@ def test_models_are_judged_now_and_then_and_after_the_last_round(
 def test_full_precision_is_what_float32_would_be() -> None:
     full = planned("algorithm.name=hier-sgd", "model=mlp")
     assert full.sum_payload_bytes() == full.sum_float32_bytes()
-    assert planned("model=mlp").sum_float32_bytes() == full.sum_payload_bytes()
+    assert (
+        planned("algorithm.name=hier-signsgd", "model=mlp").sum_float32_bytes()
+        == full.sum_payload_bytes()
+    )
 
 
 def test_float32_traffic_is_proportional_to_participation() -> None:

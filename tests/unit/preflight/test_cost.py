@@ -40,7 +40,10 @@ MEASURED = MeasuredCpuCosts(
 
 def planned(*sets: str) -> tuple[Config, RunPlan]:
     config = resolve_config(
-        load_config(None, ["algorithm.edge_steps=4", "algorithm.rounds=5", *sets])
+        load_config(
+            None,
+            ["algorithm.name=hier-signsgd", "algorithm.edge_steps=4", "algorithm.rounds=5", *sets],
+        )
     )
     return config, make_plan(config, Layout(("w",), ((D,),)), 0)
 

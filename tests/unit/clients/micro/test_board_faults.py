@@ -61,7 +61,7 @@ def make_step(round_: int, step: int) -> Step:
 
 
 def set_up(root: Path, board: BoardInProcess) -> BoardTrainer:
-    config = make_board_config(root, algorithm={"batch_size": 4})
+    config = make_board_config(root, algorithm={"name": "hier-signsgd", "batch_size": 4})
     data = summarize_board_data(config, board.request)
     trainer = BoardTrainer(config, board.request, data.facts, data)
     trainer.model.weights[:] = np.random.default_rng(0).normal(size=trainer.model.layout.d)

@@ -68,8 +68,8 @@ def test_the_page_has_the_bytes_of_a_run() -> None:
 
 def test_a_board_is_asked_for_its_own_batch_size() -> None:
     Path("rows.csv").write_text("x,y\n" + "1,2\n3,6\n" * 10)
-    sizes = {"*": 3, "b-2": 5}
-    keys = make_topology(Path(), "regression", model="linear", algorithm={"batch_size": sizes})
+    algorithm = {"name": "hier-signsgd", "batch_size": {"*": 3, "b-2": 5}}
+    keys = make_topology(Path(), "regression", model="linear", algorithm=algorithm)
     keys["data"] |= {"dataset": {"csv": {"target": "y"}}}
     config = make_config(keys)
     for name, size in (("b-1", 3), ("b-2", 5)):

@@ -133,7 +133,8 @@ def test_each_key_works_with_boards_or_has_a_conflict() -> None:
 def test_a_gateway_is_stored_and_changes_no_digest(topology: Path) -> None:
     config = resolve_config(load_config(topology))
     assert read_config(config.to_yaml()) == config
-    without: Config = resolve_config(load_config(topology, ["edges.0.gateway=null"]))
+    sets = ["edges.0.gateway=null", "algorithm.name=ef-lion"]  # the default with boards
+    without: Config = resolve_config(load_config(topology, sets))
     assert "gateway" not in yaml.safe_load(without.to_yaml())["edges"][0]
     assert compute_config_digest(config) == compute_config_digest(without)
 

@@ -10,7 +10,11 @@ from hierfl.planning.forecast import forecast_traffic
 from hierfl.planning.plan import make_plan, resolve_config
 from hierfl.telemetry.progress import CostsMessage, DevicesAttached, StepDone
 
-CONFIG = resolve_config(load_config(None, ["algorithm.rounds=10", "algorithm.edge_steps=4"]))
+CONFIG = resolve_config(
+    load_config(
+        None, ["algorithm.name=hier-signsgd", "algorithm.rounds=10", "algorithm.edge_steps=4"]
+    )
+)
 FORECAST = forecast_traffic(CONFIG, make_plan(CONFIG, Layout(("w",), ((80_000,),)), 0))
 
 

@@ -44,7 +44,11 @@ from hierfl.planning.plan import make_plan, resolve_config
 from hierfl.runs.status import read_status
 from hierfl.telemetry.progress import DevicesAttached, StepDone
 
-CONFIG = resolve_config(load_config(None, ["algorithm.rounds=10", "algorithm.edge_steps=4"]))
+CONFIG = resolve_config(
+    load_config(
+        None, ["algorithm.name=hier-signsgd", "algorithm.rounds=10", "algorithm.edge_steps=4"]
+    )
+)
 FORECAST = forecast_traffic(CONFIG, make_plan(CONFIG, Layout(("w",), ((80_000,),)), 0))
 FOLDER = Path("runs/one[red]")  # brackets are no markup
 

@@ -362,7 +362,7 @@ def test_train_names_a_file_that_was_deleted(students, monkeypatch) -> None:
     student = students[0]
     monkeypatch.syspath_prepend(student.folder)
     student.tree["model"] = "owned_package:build"
-    write_file(student.folder / "owned_package/__init__.py", "")
+    write_file(student.folder / "owned_package/__init__.py", "build = print")
     settings = write_file(student.folder / "owned_package/widths.json", [8])
     student.train()
     settings.unlink()
@@ -590,15 +590,28 @@ def test_files_of_a_later_format_are_not_replaced(students) -> None:
     assert file.read_text() == later
 
 
+@pytest.mark.parametrize("release", ["0.12.0", __version__])
+def test_only_an_earlier_releases_run_outlasts_the_name_of_its_algorithm(students, release) -> None:
+    student = students[0]
+    student.tree["algorithm"] = {"name": "hier-signsgd"}
+    run = store_run_under_another_hash(student, "whole")
+    stored = yaml.safe_load((run / "config.yaml").read_text())
+    write_file(run / "config.yaml", yaml.safe_dump(stored | {"release": release}))
+    del student.tree["algorithm"]
+    assert student.deploy("--apply").code == 0
+    assert (get_run_in_use() == run) == (release == "0.12.0")
+    assert "name" not in yaml.safe_load(Path(student.paths.topology).read_text())["algorithm"]
+
+
 def test_changed_code_begins_another_run_and_an_upgrade_none(students, monkeypatch) -> None:
     student = students[0]
     monkeypatch.syspath_prepend(student.folder)
     student.tree["model"] = "owned_net:build"
-    net = write_file(student.folder / "owned_net.py", "WIDTH = 8\n")
+    net = write_file(student.folder / "owned_net.py", "build = 8\n")
     first = student.train()[0].parent
-    net.write_bytes(b"WIDTH = 8\r\n")  # as Git on Windows has it
+    net.write_bytes(b"build = 8\r\n")  # as Git on Windows has it
     assert "another run" not in student.deploy("--apply").out
-    net.write_text("WIDTH = 9\n")
+    net.write_text("build = 9\n")
     text = student.deploy("--apply").out
     assert "another run begins" in text and "after a change of owned_net.py\n" in text
     assert f"the earlier run stays in {first}" in text
@@ -610,7 +623,7 @@ def test_changed_code_begins_another_run_and_an_upgrade_none(students, monkeypat
     for _ in range(2):
         assert student.deploy("--apply").code == 0 and f"--out {former} " in unit.read_text()
     assert str(former) in json.loads(Path(get_record_path()).read_text())["federations"][-1]["runs"]
-    net.write_text("WIDTH = 10\n")
+    net.write_text("build = 10\n")
     assert f"the earlier run stays in {former}" in student.deploy("--apply").out
 
 
@@ -620,7 +633,7 @@ def test_a_run_goes_on_without_the_files_that_git_ignores(students, monkeypatch,
     monkeypatch.syspath_prepend(student.folder)
     student.tree["model"] = "ignoring_package:build"
     for name in ("__init__.py", "login.json", "scratch.py"):
-        write_file(student.folder / "ignoring_package" / name, "[8]")
+        write_file(student.folder / "ignoring_package" / name, "build = 8")
     run = store_run_under_another_hash(student, record)
     record_code(load_resolved_config(student.folder / "tree.yaml", []), run, resumes=False)
     write_file(student.folder / ".gitignore", "login.json\nscratch.py")
@@ -639,7 +652,7 @@ def test_a_run_without_a_record_ends_with_an_added_or_deleted_file(
     package = student.folder / "upgraded_package"
     student.tree["model"] = f"{package.name}:build"
     for name in ("__init__.py", "widths.json", "vocab.txt"):
-        write_file(package / name, "[8]")
+        write_file(package / name, "build = 8")
     former = store_run_under_another_hash(student)
     record_code(load_resolved_config(student.folder / "tree.yaml", []), former, resumes=False)
     if is_upgraded_first:
