@@ -33,13 +33,14 @@ class EFMuon(EFLion):
     """Signs with error feedback; edges take the signs of their orthogonalized momentum.
 
     A ballot has ceil(d/8) bytes, and one more for each row and column of a matrix. Decisions,
-    reports and `algorithm.options` are those of `ef-lion`.
+    reports and `algorithm.options` are those of `ef-lion`. The default downlink is `ternary`.
 
     Raises:
         ConfigError: if an option is unknown or out of range.
     """
 
     lr: ClassVar[Mapping[str, float]] = {"default": 0.004}
+    downlink = "ternary"  # with `sign`, the global model lags about a round behind its edges
     ballot_format = "signs"
     beta_1 = np.float32(0.8)
 
