@@ -13,7 +13,6 @@ from pathlib import Path
 
 from hierfl.cloud.views.base import View
 from hierfl.cloud.views.relay import receive_events
-from hierfl.cloud.views.state import RunState
 from hierfl.config import CLOUD, Config
 from hierfl.config.boards import list_boards, list_gateway_addresses
 from hierfl.config.conflicts import check_conflicts
