@@ -17,12 +17,13 @@ _EF_OPTIONS = frozenset({"options.aggregation", "options.correction_bits"})
 OWN_KEYS_BY_ALGORITHM: Mapping[str, frozenset[str]] = {
     "ef-muon": _EF_OPTIONS,
     "ef-lion": _EF_OPTIONS,
-    "hier-signsgd": frozenset({"momentum", "tie"}),
+    "hier-signsgd": frozenset({"momentum", "tie", "cloud.strategy"}),
 }
-"""The algorithms to choose from, the best first, with the keys of `algorithm` that not all use.
+"""The algorithms to choose from, the best first, with the keys that not all of them use.
 
-All of them move each weight by `lr` in a step, so a rate means the same for each. This layer cannot
-import their classes; a test keeps the options equal.
+The drift corrections of the `ef-` algorithms go past a `cloud.strategy`, and so past its median or
+its noise. All three move each weight by `lr` in a step, so a rate means the same for each. This
+layer cannot import their classes; a test keeps the options equal.
 """
 
 
@@ -39,7 +40,7 @@ def choose_algorithm(configs: Sequence[Any]) -> str:
     >>> choose_algorithm([load_config(None), load_config(None, ["algorithm.momentum=0"])])
     'hier-signsgd'
     """
-    keys = {key for config in configs for key in _list_own_keys(config.algorithm)}
+    keys = {key for config in configs for key in _list_own_keys(config)}
     conflicts_by_name = {}
     for name, own_keys in OWN_KEYS_BY_ALGORITHM.items():
         if keys <= own_keys:
@@ -50,10 +51,14 @@ def choose_algorithm(configs: Sequence[Any]) -> str:
     return min(conflicts_by_name, key=conflicts_by_name.__getitem__, default=last_name)
 
 
-def _list_own_keys(algorithm: Any) -> set[str]:
-    """Return the keys of a section `algorithm` that are written, and that not all choices use."""
-    written = algorithm.model_fields_set & frozenset().union(*OWN_KEYS_BY_ALGORITHM.values())
-    return {*written, *(f"options.{name}" for name in algorithm.options)}
+def _list_own_keys(config: Any) -> set[str]:
+    """Return the keys that are written, and that not all choices use."""
+    algorithm = config.algorithm
+    keys: set[str] = algorithm.model_fields_set & frozenset().union(*OWN_KEYS_BY_ALGORITHM.values())
+    keys.update(f"options.{name}" for name in algorithm.options)
+    if config.cloud.strategy:
+        keys.add("cloud.strategy")
+    return keys
 
 
 def _count_conflicts(config: Any, name: str) -> int:

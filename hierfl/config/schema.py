@@ -269,7 +269,9 @@ class Config(ConfigSection):
                 continue a run with that run's algorithm, and begin the next one with the default.
         """
         tree = self._to_raw_config()
-        if leaves_choice and self.app is None and not self.algorithm.is_named:
+        # A strategy decides the choice, and a node that is not sent it would choose otherwise.
+        can_choose = self.app is None and not self.cloud.strategy
+        if leaves_choice and can_choose and not self.algorithm.is_named:
             tree["algorithm"] = self.algorithm.model_dump(mode="json", exclude_unset=True)
         if not includes_cloud:
             tree["cloud"]["strategy"] = None

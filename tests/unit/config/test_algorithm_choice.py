@@ -61,6 +61,12 @@ def test_the_first_algorithm_that_suits_the_keys_is_chosen_and_stored(sets, name
     assert read_config(config.to_node_yaml(leaves_choice=True)).algorithm == config.algorithm
 
 
+def test_no_drift_correction_goes_past_a_strategy_of_the_cloud():
+    config = load_config(None, ["cloud.strategy=FedMedian"])
+    assert config.algorithm.name == "hier-signsgd"
+    assert read_config(config.to_node_yaml(leaves_choice=True)).algorithm.name == "hier-signsgd"
+
+
 def test_boards_get_ef_lion_and_the_demo_keeps_the_papers_method():
     assert load_config(EXAMPLES / "pico/topology.yaml").algorithm.name == "ef-lion"
     assert load_config(EXAMPLES / "demo.yaml").algorithm.name == "hier-signsgd"
