@@ -19,17 +19,14 @@ from hierfl.cloud.views.page.server import LivePageServer, serve_page, serve_pag
 from hierfl.cloud.views.state import RunState
 from hierfl.config import Config, load_config, make_config
 from tests.support.machines.browser import Tab, chromium
-from tests.support.nodes.harness import TINY, address, hierfl, metrics, nodes, started, summary
+from tests.support.nodes.harness import TINY, address, hierfl, metrics, started, summary
+from tests.support.nodes.saboteur import pid_of
 from tests.support.waiting.events import LIMIT_S
 
 pytestmark = pytest.mark.system
 
 BYTES = dict.fromkeys(("device_up", "device_down", "edge_up", "edge_down"), 0)
 ROUNDS = ["--set", "algorithm.rounds=1000000", "--set", "restart=always"]
-
-
-def pid_of(name: str, out: Path) -> int:
-    return next(pid for pid, text in nodes(out).items() if f"--name {name} " in f"{text} ")
 
 
 def shown_figures(tab: Tab) -> tuple[int, str, str]:

@@ -13,8 +13,8 @@ import pytest
 
 from tests.support.machines.browser import chromium
 from tests.support.nodes.harness import TINY, address, kill_all, metrics, started, summary
+from tests.support.nodes.saboteur import pid_of
 from tests.support.waiting.events import LIMIT_S
-from tests.system.test_page import pid_of
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 

@@ -21,8 +21,8 @@ from hierfl.runs.result_warnings import ResultWarnings
 from hierfl.runs.results import load_run_result
 from tests.support.machines.browser import CLIPPED_TEXTS, Tab, chromium
 from tests.support.nodes.harness import TINY, address, started, summary
+from tests.support.nodes.saboteur import pid_of
 from tests.support.waiting.events import LIMIT_S
-from tests.system.test_page import pid_of
 from tests.unit.cloud.views.events import CONFIG, FORECAST, evaluated
 
 pytestmark = pytest.mark.system
