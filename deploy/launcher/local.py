@@ -113,8 +113,9 @@ def run_local(
         names = list_process_nodes(placed, process)
         if is_final:
             ends.update(dict.fromkeys(names, text))
-        if isinstance(view, RunState):
-            view.record_death(names, text, is_final)
+        # Importing `RunState` would import gRPC, without which the launcher starts faster.
+        if record_death := getattr(view, "record_death", None):
+            record_death(names, text, is_final)
 
     ends: dict[str, str] = {}  # how the nodes have ended that stay dead
     earlier_model_time = _read_model_time(out)  # a finished run can be extended
