@@ -27,7 +27,7 @@ from hierfl.deploy.ssh.ssh import RemoteShell
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
 from hierfl.migrate.run_config import had_former_default
-from hierfl.planning.plan import fill_default_rates
+from hierfl.planning.plan import fill_algorithm_defaults
 from hierfl.runs.code_record import CodeRecord
 
 
@@ -80,7 +80,9 @@ def _can_continue(wanted: Config, stored: Config, release: str) -> bool:
     """Return whether the hub's cloud would go on with a run that a release has begun."""
     if had_former_default(release):
         wanted = keep_former_algorithm(wanted, flatten_to_dotted_keys(stored.model_dump()))
-    return has_same_run_values(fill_default_rates(wanted), fill_default_rates(stored), release)
+    return has_same_run_values(
+        fill_algorithm_defaults(wanted), fill_algorithm_defaults(stored), release
+    )
 
 
 def _read_run_files(remote: RemoteShell, folders: list[str], name: str) -> dict[str, str]:

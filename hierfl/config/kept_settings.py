@@ -26,7 +26,11 @@ from hierfl.config.dotted_keys import (
 from hierfl.config.environment import UNSET_OPTION, EnvironmentFingerprint
 from hierfl.config.schema import Config
 from hierfl.config.stored_config import read_run_release, read_stored_config
-from hierfl.migrate.run_config import FORMER_DEFAULT_ALGORITHM, had_former_default
+from hierfl.migrate.run_config import (
+    FORMER_DEFAULT_ALGORITHM,
+    FORMER_DEFAULT_DOWNLINK,
+    had_former_default,
+)
 from hierfl.raw_config import get_dotted_value
 from hierfl.version import __version__
 
@@ -78,7 +82,7 @@ def restore_algorithm(config: Config, folder: Path) -> Config:
 def keep_former_algorithm(config: Config, stored: Mapping[str, Any]) -> Config:
     """Give a topology that names no algorithm the former default, if a stored run has that one.
 
-    The run's rate stays too, unless the topology has one.
+    The run's rate and its algorithm's downlink stay too, unless the topology has its own.
 
     Args:
         config: the configuration, resolved or not.
@@ -90,9 +94,10 @@ def keep_former_algorithm(config: Config, stored: Mapping[str, Any]) -> Config:
     if stored.get("algorithm.name") != FORMER_DEFAULT_ALGORITHM:
         return config
     values = {"algorithm.name": FORMER_DEFAULT_ALGORITHM}
+    if not config.downlink.is_written("codec"):
+        values["downlink.codec"] = FORMER_DEFAULT_DOWNLINK
     for key in ("lr", "adapt_lr"):
-        is_written = key in algorithm.model_fields_set and getattr(algorithm, key) is not None
-        if not is_written and f"algorithm.{key}" in stored:
+        if not algorithm.is_written(key) and f"algorithm.{key}" in stored:
             values[f"algorithm.{key}"] = stored[f"algorithm.{key}"]
     return replace_config_values(config, values)
 

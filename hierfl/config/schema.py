@@ -273,6 +273,7 @@ class Config(ConfigSection):
         can_choose = self.app is None and not self.cloud.strategy
         if leaves_choice and can_choose and not self.algorithm.is_named:
             tree["algorithm"] = self.algorithm.model_dump(mode="json", exclude_unset=True)
+            tree["downlink"] = self.downlink.model_dump(mode="json", exclude_unset=True)
         if not includes_cloud:
             tree["cloud"]["strategy"] = None
         return _dump_yaml(make_format_header() | tree)

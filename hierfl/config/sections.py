@@ -204,12 +204,6 @@ class Algorithm(ConfigSection):
         """Whether `name` is given, and not the answer of `choose_algorithm`."""
         return "name" in self.model_fields_set
 
-    def fill_defaults(self, **values: object) -> Algorithm:
-        """Return a copy with values that hierfl has chosen, and that do not count as written."""
-        filled = self.model_copy(update=values)
-        filled.model_fields_set.difference_update(values)
-        return filled
-
     def batch_size_of(self, device: str) -> int:
         """Return the number of samples in a device's minibatch, if the device has that many.
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
     AfterValidator,
@@ -217,3 +217,13 @@ class ConfigSection(BaseModel):
     def __setstate__(self, state: dict[Any, Any]) -> None:
         super().__setstate__(state)
         migrate_config_section(self)
+
+    def fill_defaults(self, **values: object) -> Self:
+        """Return a copy with values that hierfl has chosen, and that do not count as written."""
+        filled = self.model_copy(update=values)
+        filled.model_fields_set.difference_update(values)
+        return filled
+
+    def is_written(self, key: str) -> bool:
+        """Return whether a key has a value that the topology gives, and hierfl has not chosen."""
+        return key in self.model_fields_set and getattr(self, key) is not None

@@ -225,8 +225,10 @@ def name_trial_algorithm(config: Config, name: str) -> Config:
     if settings.is_named or config.app is not None:
         return config
     values: dict[str, object] = {"algorithm.name": name}
-    if "lr" not in settings.model_fields_set:
+    if not settings.is_written("lr"):
         values["algorithm.lr"] = None
+    if not config.downlink.is_written("codec"):
+        values["downlink.codec"] = None
     return resolve_config(replace_config_values(config, values))
 
 

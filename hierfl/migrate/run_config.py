@@ -35,6 +35,9 @@ FIRST_RELEASE = "0.1.0"
 FORMER_DEFAULT_ALGORITHM = "hier-signsgd"
 """The algorithm of each topology that named none, in the releases of `had_former_default`."""
 
+FORMER_DEFAULT_DOWNLINK = "sign"
+"""The default codec of that algorithm's downlink."""
+
 _COMMON_KEYS = {"name", "runtime", "restart", "quorum", "security", "cloud", "edges", "reach"}
 
 _FORMAT_1_KEY_SETS = (

@@ -296,13 +296,10 @@ def resolve_config(config: Config) -> Config:
         refuse_plain_text_exposure(config)
         return config
     algorithm_type = load_algorithm_class(config.algorithm.name)
-    defaults = {
-        "downlink.codec": config.downlink.codec or algorithm_type.downlink,
-        "uplink.codec": config.uplink.codec or algorithm_type.uplink,
-    }
+    defaults = {"uplink.codec": config.uplink.codec or algorithm_type.uplink}
     if _needs_equal_weights(config):
         defaults["weights"] = "equal"
-    resolved = replace_config_values(fill_default_rates(config), defaults)
+    resolved = replace_config_values(fill_algorithm_defaults(config), defaults)
     if find_conflicts(setup := find_run_setup(config)):
         raise ConflictError(setup)
     resolved = resolve_privacy_noise(resolved)
@@ -319,10 +316,15 @@ def resolve_config(config: Config) -> Config:
     return resolved
 
 
-def fill_default_rates(config: Config) -> Config:
-    """Fill in `algorithm.lr` and `algorithm.adapt_lr` where they are null."""
+def fill_algorithm_defaults(config: Config) -> Config:
+    """Fill in the null keys whose defaults differ between the default algorithms.
+
+    These are `algorithm.lr`, `algorithm.adapt_lr` and `downlink.codec`. They do not count as
+    written, so they follow if a stored run or a sweep replaces the chosen algorithm.
+    """
     settings = config.algorithm
-    if config.app is not None or None not in (settings.lr, settings.adapt_lr):
+    downlink = config.downlink
+    if config.app is not None or None not in (settings.lr, settings.adapt_lr, downlink.codec):
         return config
     algorithm_type = load_algorithm_class(settings.name)
     defaults: dict[str, object] = {}
@@ -334,7 +336,11 @@ def fill_default_rates(config: Config) -> Config:
             and takes_even_steps(config, algorithm_type)
             and not config.overlap.rounds
         )
-    return replace_config_values(config, {"algorithm": settings.fill_defaults(**defaults)})
+    if downlink.codec is None:
+        downlink = downlink.fill_defaults(codec=algorithm_type.downlink)
+    return replace_config_values(
+        config, {"algorithm": settings.fill_defaults(**defaults), "downlink": downlink}
+    )
 
 
 def _needs_equal_weights(config: Config) -> bool:

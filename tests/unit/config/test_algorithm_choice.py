@@ -90,10 +90,17 @@ def test_the_listed_options_are_those_of_the_class(name):
     assert kind.even_steps
 
 
-@pytest.mark.parametrize("sets", [[], ["model=mlp"], ["algorithm.lr=0.01"]])
-def test_a_run_of_an_earlier_release_keeps_its_algorithm_and_rate(tmp_path, sets):
+@pytest.mark.parametrize(
+    "sets", [[], ["model=mlp"], ["algorithm.lr=0.01"], ["downlink.codec=ternary"]]
+)
+def test_a_run_of_an_earlier_release_keeps_its_algorithm_rate_and_downlink(tmp_path, sets):
     stored = store_run(tmp_path, "0.12.0", FORMER, *sets)
-    assert restore_kept_settings(resolve(*sets), tmp_path).algorithm == stored.algorithm
+    config = resolve(*sets)
+    at_host = resolve_config(read_config(config.to_node_yaml(leaves_choice=True)))
+    assert at_host.downlink == config.downlink
+    for given in (config, at_host):
+        kept = restore_kept_settings(given, tmp_path)
+        assert (kept.algorithm, kept.downlink) == (stored.algorithm, stored.downlink)
 
 
 @pytest.mark.parametrize(
@@ -123,7 +130,7 @@ def test_a_repeated_run_keeps_its_algorithm_and_the_next_has_the_default(tmp_pat
 def test_further_trials_keep_the_algorithm_with_the_rate_of_their_own_model(tmp_path):
     store_run(tmp_path / "model=cnn", "0.12.0", FORMER)
     trial = load_trial_config(None, ["model=mlp"], tmp_path)
-    assert trial.algorithm == resolve(FORMER, "model=mlp").algorithm
+    assert collect_run_values(trial) == collect_run_values(resolve(FORMER, "model=mlp"))
 
 
 @pytest.mark.medium
