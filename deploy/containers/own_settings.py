@@ -20,5 +20,6 @@ def select_container_settings(config: Config, container: str) -> Config:
 def distribute_settings(config: Config, containers: Path) -> None:
     """Write a topology into each folder of `containers`, which is named like its node or host."""
     for folder in containers.iterdir():
-        text = select_container_settings(config, folder.name).to_yaml()
+        own = select_container_settings(config, folder.name)
+        text = own.to_node_yaml(leaves_choice=True)  # as the cloud's topology does
         replace_file(folder / layout.SETTINGS_FILE_NAME, text.encode())

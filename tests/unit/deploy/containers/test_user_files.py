@@ -111,6 +111,12 @@ def test_a_shared_folder_does_not_show_the_data_that_another_node_gets_later():
     assert list_visible(services["b"], "/work/data") == {"labels.txt"}
 
 
+def test_own_settings_let_a_container_keep_the_algorithm_of_its_run():
+    Path("settings/east").mkdir(parents=True)
+    distribute_settings(load_config(None, ["notify=send s3cret"]), Path("settings"))
+    assert not load_config(Path("settings/east/topology.yaml")).algorithm.is_named
+
+
 def test_a_container_gets_only_its_own_settings():
     overrides = ["notify=send s3cret-of-cloud", "app.run_config.num-server-rounds=2"]
     node_config = {name: {"token": f"s3cret-of-{name}"} for name in "ab"}
