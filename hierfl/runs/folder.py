@@ -17,6 +17,7 @@ from hierfl.checkpoint.store import make_private_folder
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.config.addresses import is_loopback, split_address
 from hierfl.config.digest import collect_run_values
+from hierfl.config.kept_settings import restore_algorithm
 from hierfl.config.paths import make_paths_absolute
 from hierfl.config.secrets import choose_file_mode, protect_topology_file
 from hierfl.config.stored_config import read_run_release
@@ -354,7 +355,7 @@ def _suggest_resuming_last_run(config: Config, new_folder: Path, *, one_node: bo
         or not _is_resumable(last)
         or not read_metrics(last / RunFiles.METRICS)[0]  # no finished round to save
         or find_lock_holder(last / RunFiles.LOCK) is not None
-        or describe_config_changes(config, last / RunFiles.CONFIG)
+        or describe_config_changes(restore_algorithm(config, last), last / RunFiles.CONFIG)
     ):
         return []
     same = f"give this command --out {quote_shell_path(last)}"

@@ -18,6 +18,7 @@ from hierfl.config import Config, load_config
 from hierfl.config.digest import shared_config_values
 from hierfl.config.paths import make_paths_absolute
 from hierfl.errors import ConfigError, ParentUnreachable, RunFailed
+from hierfl.planning.plan import resolve_config
 from hierfl.runs.folder import RESULT_FILES, change_run_config, claim_run_folder, is_run_finished
 from hierfl.runs.strict_json import REQUIRED_LINKS
 from tests.unit.cli.conftest import TINY
@@ -180,6 +181,20 @@ def test_after_a_power_cut_the_same_command_explains_how_to_resume(
     (second / "checkpoints").mkdir()
     with claim_run_folder(config, None) as (_, said):
         assert said == [], "the last run has no round"
+
+
+def test_the_same_command_names_an_unfinished_run_of_the_former_default(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    former = resolve_config(load_config(None, ["algorithm.name=hier-signsgd"]))
+    first = claim(former, None)
+    (first / "config.yaml").write_text(former.to_yaml("0.12.0"))
+    (first / "checkpoints").mkdir(exist_ok=True)
+    line = {"round": 1, "steps": 1, "wall_s": 1, "bytes": dict.fromkeys(REQUIRED_LINKS, 0)}
+    (first / "metrics.jsonl").write_text(json.dumps(line))
+    with claim_run_folder(resolve_config(load_config(None)), None) as (_, said):
+        assert said[0].endswith(f"hierfl run --resume --out {first}")
 
 
 def test_a_run_that_cannot_be_extended_is_unchanged(
