@@ -5,7 +5,7 @@ name: finetune
 task: finetune:FineTune
 data: {root: "data/{name}", partition: {kind: own}, validation: 0.01}
 evaluate: {metric: perplexity, every: 5}
-algorithm: {lr: 0.002, batch_size: 4, edge_steps: 5, rounds: 10}
+algorithm: {name: ef-lion, lr: 0.002, batch_size: 4, edge_steps: 5, rounds: 10}
 edges:
   - {name: north, devices: [asyncio, email]}
   - {name: south, devices: [logging, xml]}

@@ -11,7 +11,7 @@ data:
   partition: {kind: own}
   validation: 0.05
 evaluate: {metric: perplexity, every: 5}
-algorithm: {lr: 0.003, batch_size: 16, edge_steps: 10, rounds: 60}
+algorithm: {batch_size: 16, edge_steps: 10, rounds: 60}
 edges:
   - {name: north, devices: [asyncio, email, json]}
   - {name: south, devices: [logging, unittest, xml]}
