@@ -84,7 +84,7 @@ def _compute_gram_matrix(block: Vector, out: Vector) -> None:
 
 def _multiply_newton_schulz_factors(grams: Vector) -> Vector:
     """Return the product of the iteration's factors for each B B^T, float32[blocks, m, m]."""
-    a, b, c = NEWTON_SCHULZ_COEFFICIENTS
+    a, b, c = map(np.float32, NEWTON_SCHULZ_COEFFICIENTS)
     # A block too small for its squares gets the factor a^4 I, and so keeps its signs.
     squared_norms = grams.trace(axis1=1, axis2=2).clip(_MIN_SQUARED_NORM)
     grams = grams / squared_norms[:, None, None]
