@@ -123,7 +123,7 @@ def draw_headline(study: Study, file: Path) -> None:
             label = method.value if seed == SEEDS[0] else None
             panel.plot(curve.seconds, percent, color=colour, linewidth=1, label=label)
     panel.axhline(100 * TARGET_ACCURACY, color="black", linestyle=":")
-    panel.set(title=HEADLINE_CELL.title.capitalize(), xlim=(0, 50), ylim=(74, 88))
+    panel.set(title=HEADLINE_CELL.title.capitalize(), xlim=(0, 50), ylim=(74, 90))
     panel.set(xlabel="seconds", ylabel="test accuracy, %")
     panel.legend(loc="lower right")
     figure.savefig(file, dpi=100)
