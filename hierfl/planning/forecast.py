@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from hierfl.algorithms.common_scales import CommonScalesMixin
 from hierfl.config import Config
 from hierfl.config.tree import InnerNode
 from hierfl.numerics.client_sampling import count_participants
@@ -202,6 +203,12 @@ class _PayloadForecaster:
             sent_buffers = 2 * sent_buffers + 8  # 64 bits for each value, and for their weight
         first_base = sizes.buffers if config.start_from is None else sizes.whole_model
         votes, decisions = self._count_step_payloads()
+        common_scales = 0
+        if isinstance(algorithm := self._plan.algorithm, CommonScalesMixin):
+            # Their float32 come with the request for a key, and again with that for a ballot.
+            common_scales = 2 * 4 * algorithm.common_means.size
+        # In the first round, no device has measured its scales yet.
+        later_voter_rounds = voter_rounds - sum(cluster.voters for cluster in self._clusters)
         return [
             *_forecast_by_size("device_up", "ballot", "step", vector, votes),
             _forecast_per_round("device_up", "scales", sizes.scales, sizes.scales, voter_rounds),
@@ -210,6 +217,9 @@ class _PayloadForecaster:
             self._forecast_evaluations("device_up", devices),
             _forecast_per_round(
                 "device_down", "opening", sizes.opening.answer, vector, voter_rounds
+            ),
+            _forecast_per_round(
+                "device_down", "scales", common_scales, common_scales, later_voter_rounds
             ),
             *_forecast_by_size("device_down", "decision", "step but last", vector, decisions),
             self._forecast_changes("device_down", device_rounds),

@@ -102,7 +102,8 @@ def test_the_bytes_of_integer_ballots_are_as_planned(name: str) -> None:
     masked = toy([f"algorithm.name={name}", MASKED])
     masked.run()
     planned = forecast_traffic(masked.config, masked.plan).sum_payload_bytes()
-    assert masked.traffic.count_by_link("payload")["device_up"] == planned["device_up"]
+    for link in ("device_up", "device_down"):
+        assert masked.traffic.count_by_link("payload")[link] == planned[link]
 
 
 @pytest.mark.medium
