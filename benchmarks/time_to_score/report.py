@@ -121,7 +121,7 @@ def draw_headline(study: Study, file: Path) -> None:
             curve = study.measure_curve(Row(method, HEADLINE_CELL), seed)
             percent = [100 * accuracy for accuracy in curve.accuracy]
             label = method.value if seed == SEEDS[0] else None
-            panel.plot(curve.seconds, percent, color=colour, linewidth=1, label=label)
+            panel.plot(curve.seconds, percent, color=colour, linewidth=1, marker=".", label=label)
     panel.axhline(100 * TARGET_ACCURACY, color="black", linestyle=":")
     panel.set(title=HEADLINE_CELL.title.capitalize(), xlim=(0, 50), ylim=(74, 90))
     panel.set(xlabel="seconds", ylabel="test accuracy, %")
