@@ -94,16 +94,16 @@ class RowColumnMeans:
         ends = [0, *accumulate(sum(shape) if shape else 1 for shape in self.shapes)]
         self.slices = [slice(*pair) for pair in pairwise(ends)]
         self.size = ends[-1]
-        self._counts = np.empty(self.size, np.float32)  # of the values in each mean
-        for size, shape, means_slice in zip(layout.sizes, self.shapes, self.slices, strict=True):
-            self._counts[means_slice] = np.repeat(shape[::-1], shape) if shape else max(size, 1)
+        self._counts = np.empty(self.size, np.float32)  # of the values in a row's or column's sum
+        for shape, means_slice in zip(self.shapes, self.slices, strict=True):
+            self._counts[means_slice] = np.repeat(shape[::-1], shape) if shape else 1
 
     def compute_means(self, x: Vector) -> Vector:
         """Return each matrix's row and column means and each other tensor's mean, joined.
 
         `x` has the magnitudes, float32[d]; the result is float32[size].
         """
-        sums = np.empty(self.size, np.float32)
+        sums = np.zeros(self.size, np.float32)
         for tensor, shape, means_slice in zip(
             self._layout.slices, self.shapes, self.slices, strict=True
         ):
@@ -112,8 +112,8 @@ class RowColumnMeans:
                 matrix = x[tensor].reshape(shape)
                 part[: shape[0]] = to_host(matrix.sum(1))
                 part[shape[0] :] = to_host(matrix.sum(0))
-            else:
-                part[0] = float(x[tensor].sum())
+            elif len(x[tensor]):
+                part[0] = float(x[tensor].mean())
         return sums / self._counts
 
     def expand_to_scales(self, means: Vector) -> Vector:

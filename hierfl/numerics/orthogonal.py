@@ -92,7 +92,7 @@ def _multiply_newton_schulz_factors(grams: Vector) -> Vector:
     product: Vector = identity
     for step in range(1, NEWTON_SCHULZ_STEPS + 1):
         factor = a * identity + (b * identity + c * grams) @ grams
-        product = factor @ product
+        product = np.matmul(factor, product)
         if step < NEWTON_SCHULZ_STEPS:
-            grams = factor @ grams @ factor
+            grams = np.matmul(factor @ grams, factor)
     return product
