@@ -104,6 +104,8 @@ def test_nodes_that_share_data_take_the_clouds_order(tmp_path, caplog):
 def test_sorted_runs_warn_of_classes_that_share_a_number(tmp_path, caplog, options, warnings):
     topology = make_topology(**{"form": "classes"} | options)
     topology["data"]["class_order"] = "sorted"
+    # Labels that contradict each other leave the score, and so a further warning, to chance.
+    topology["algorithm"]["name"] = "hier-signsgd"
     train(topology, tmp_path, SAME_DATA, *warnings)
     assert hierfl.load_model(tmp_path).facts.labels == (0, 1, 2, 3)
     assert ("matched by number" in caplog.text) == bool(warnings)

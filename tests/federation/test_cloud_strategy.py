@@ -276,8 +276,9 @@ def test_state_that_cannot_be_stored_is_named_and_the_rest_is_kept():
 def test_only_the_cloud_needs_the_key_and_the_code(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "cloud_only.py").write_text("raise SystemExit")
-    plain = resolve_config(load_config(None, []))
-    config = resolve_config(load_config(None, ["cloud.strategy=cloud_only:Mine"]))
+    named = "algorithm.name=ef-muon"  # otherwise the strategy decides the algorithm
+    plain = resolve_config(load_config(None, [named]))
+    config = resolve_config(load_config(None, [named, "cloud.strategy=cloud_only:Mine"]))
     assert "cloud_only.py" in list_project_files(config).paths
     assert "cloud_only" in config.to_node_yaml(includes_cloud=True)
     assert config.to_node_yaml() == plain.to_node_yaml()

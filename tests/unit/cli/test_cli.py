@@ -50,7 +50,10 @@ def environment() -> dict[str, str]:
         (["run", "--set", "algorithm.round=1"], "algorithm.round: there is no such key"),
         (["run", "--set", "algorithm.name=signsdg"], "there is no algorithm 'signsdg'"),
         (["run", "--set", "downlink.codec=sgin"], "downlink.codec: unknown codec 'sgin'"),
-        (["run", "--set", "downlink.bits=4"], "downlink.bits: codec 'sign' has no such parameter"),
+        (
+            ["run", "--set", "downlink.bits=4"],
+            "downlink.bits: codec 'ternary' has no such parameter",
+        ),
         (["run", "--resume"], "--resume: a resumed run keeps its configuration"),
         (["run", "nowhere.yaml"], "nowhere.yaml: there is no such file"),
         (["validate", "nowhere.yaml"], "nowhere.yaml: there is no such file"),

@@ -51,8 +51,8 @@ def config(*sets: str) -> Config:
 )
 def test_keys_that_differ_are_named(sets: list[str], keys: tuple[str, ...]) -> None:
     plain_digest, changed_digest = (
-        compute_config_digest(config("model=mlp")),
-        compute_config_digest(config("model=mlp", *sets)),
+        compute_config_digest(config("model=mlp", "algorithm.name=hier-signsgd")),
+        compute_config_digest(config("model=mlp", "algorithm.name=hier-signsgd", *sets)),
     )
     if "algorithm.name=sparse-signsgd" in sets:  # whose own rate is another
         keys = tuple(sorted({*keys, "algorithm.lr"}))
