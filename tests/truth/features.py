@@ -265,6 +265,7 @@ def _make_setup(name: str, value: str) -> RunSetup:
     case = {key: feature.plain_value for key, feature in FEATURES.items()} | {name: value}
     edges = build_edges(case | {"privacy": "secure-sum"})  # with enough devices for any feature
     plain = {"runtime": "memory", "data.partition.kind": "own", "data.dataset.{reader}": {}}
+    plain["algorithm.name"] = FEATURES["algorithm"].plain_value  # the default follows other keys
     keys = nest_keys(plain | FEATURES[name].values[value] | {"edges": edges}, reader)
     config = Config.model_validate(keys, context={CHECKS_CONFLICTS: False})
     return RunSetup(config, get_built_in_traits(config.algorithm.name))
