@@ -137,6 +137,7 @@ def test_a_run_in_memory_makes_one_plan_and_an_edge_its_own(
                 "runtime=memory",
                 "data.dataset=digits",
                 "model=mlp",
+                "algorithm.name=hier-signsgd",
                 "algorithm.rounds=1",
                 "algorithm.edge_steps=2",
             ],
