@@ -148,6 +148,9 @@ def detach_stdin() -> int:
 
 def _exit_with_launcher(lifeline: int) -> None:
     """Interrupt this process when its lifeline closes."""
+    # This thread's frame outlasts Python's teardown, and with it this module's globals and all that
+    # they reach, such as unflushed files. Python clears them only if the module is still held.
+    _held_module = sys.modules[__name__]
     os.read(lifeline, 1)
     if sys.platform == "win32":  # there, `os.kill` would end the process without cleanup
         signal.raise_signal(signal.SIGINT)
