@@ -66,10 +66,10 @@ def replay_run(config: Config, folder: Path) -> None:
         config = config.model_copy(update={"privacy": None})  # masks change no decision
     if not drop_shared_metrics(summary).get("simulated"):  # a simulation computes who was late
         # A selection depends on `speeds`, which only `runtime: memory` would simulate.
-        keeps_speeds = config.algorithm.selection is not None and config.speeds
-        config = config.model_copy(
-            update={"runtime": "process"} if keeps_speeds else {"speeds": {}}
-        )
+        if config.algorithm.selection is not None and config.speeds:
+            config = config.model_copy(update={"runtime": "process"})
+        else:
+            config = config.model_copy(update={"speeds": {}})
     saved = load_model(folder)
     run = _RecordedRun.from_folder(config, folder)
     devices = run.collect_devices()
