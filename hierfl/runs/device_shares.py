@@ -33,8 +33,9 @@ COUNTED_ONCE_REMEDY = (
 )
 
 PARTLY_WEIGHTED_REMEDY = (
-    "For its full weight, a slow device needs two ballots in a round: raise algorithm.edge_steps. "
-    "ef-muon also needs a run of a few hundred steps, and SGD needs most data on the fast devices."
+    "A late ballot gets its full weight only in a run of a few hundred steps, and if its device "
+    "sends two ballots in a round: raise algorithm.edge_steps or algorithm.rounds. "
+    "SGD also needs most data on the fast devices."
 )
 
 
