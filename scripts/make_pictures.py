@@ -79,7 +79,8 @@ def show_failover(picture: Path) -> None:
     """Show the live page of the tutorial's federation, as processes, after killing an edge."""
     out = Path("run").resolve()
     topology = str(ROOT / "examples/audience.yaml")
-    options = ["--set", "links={}", "--page", "127.0.0.1:0", "--out", str(out)]
+    options = ["--set", "links={}", "--set", "restart=never"]
+    options += ["--page", "127.0.0.1:0", "--out", str(out)]
     with chromium() as tab, started("run", topology, *options) as run:
         try:
             open_page(tab, line_with(run, "page: ").split()[1])
