@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from hierfl.config import CLOUD, Config
+from hierfl.config import CLOUD
 from hierfl.deploy.ssh.deployment import Deployment
 from hierfl.deploy.ssh.side_by_side import run_side_by_side
 from hierfl.deploy.ssh.ssh import RemoteShell, RetryPolicy
 from hierfl.deploy.ssh.survey import HostSurvey, HubRuns, survey_host
 from hierfl.deploy.ssh.unit_state import MIN_RESTARTS, UnitState
 from hierfl.deploy.ssh.units import SystemdUnit, list_host_units
-from hierfl.membership.policy import can_fail_over, count_needed_children
 from hierfl.process.periodic import PeriodicThread
 
 ASKING_INTERVAL_S = 3.0
@@ -85,16 +84,3 @@ class NodeFailureWatch(PeriodicThread):
         if state.condition == "restarting":
             return state.restarts >= first_restarts + MIN_RESTARTS
         return state.condition == "failed"
-
-
-def can_train_without(config: Config, failed: Collection[str]) -> bool:
-    """Return whether a run can go on without some nodes, also with devices at other edges."""
-    return _has_needed_children(config, failed, CLOUD) or can_fail_over(config, failed)
-
-
-def _has_needed_children(config: Config, failed: Collection[str], node: str) -> bool:
-    if node in failed:
-        return False
-    children = config.tree.children.get(node, ())
-    left = sum(_has_needed_children(config, failed, child) for child in children)
-    return left == len(children) or left >= count_needed_children(config, node)

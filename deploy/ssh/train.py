@@ -14,7 +14,7 @@ from hierfl.deploy.ssh.deployment import Deployment
 from hierfl.deploy.ssh.host_code import HostCode
 from hierfl.deploy.ssh.hub import Hub
 from hierfl.deploy.ssh.installed_differences import InstalledFederation
-from hierfl.deploy.ssh.node_failures import NodeFailureWatch, can_train_without
+from hierfl.deploy.ssh.node_failures import NodeFailureWatch
 from hierfl.deploy.ssh.run_start import (
     check_cloud_is_up,
     must_start_over,
@@ -28,6 +28,7 @@ from hierfl.deploy.ssh.survey import (
 from hierfl.deploy.ssh.unit_state import MIN_RESTARTS, UnitState
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.file_names import RunFiles
+from hierfl.membership.policy import can_train_without
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.result_warnings import WARNING_PREFIX, list_result_warnings
 from hierfl.runs.results import read_summary

@@ -268,6 +268,19 @@ def can_fail_over(config: Config, absent: Collection[str]) -> bool:
     return config.failover is not None and is_usable(CLOUD)
 
 
+def can_train_without(config: Config, failed: Collection[str]) -> bool:
+    """Return whether a run can go on without some nodes, also with devices at other edges."""
+    return _has_needed_children(config, failed, CLOUD) or can_fail_over(config, failed)
+
+
+def _has_needed_children(config: Config, failed: Collection[str], node: str) -> bool:
+    if node in failed:
+        return False
+    children = config.tree.children.get(node, ())
+    left = sum(_has_needed_children(config, failed, child) for child in children)
+    return left == len(children) or left >= count_needed_children(config, node)
+
+
 def _find_optional_children(tree: Tree, parent: str, is_launched: bool) -> frozenset[str]:
     """Return the children that `hierfl run` has not started, or the names of `devices: any`."""
     children = tree.children[parent]

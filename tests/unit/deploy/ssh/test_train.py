@@ -12,6 +12,7 @@ import pytest
 from hierfl.config import make_config
 from hierfl.deploy.ssh import node_failures, survey
 from hierfl.deploy.ssh.train import RunProgress
+from hierfl.membership.policy import can_train_without
 from hierfl.runs.locks import hold_lock
 from hierfl.runs.run_request import RunRequest, read_run_request, take_accepted_loss
 from tests.unit.deploy.ssh.shelf import TREE, describe_model, write_file, write_program
@@ -132,8 +133,8 @@ def test_fresh_starts_a_failed_device_between_two_runs(trained, play, hierfl) ->
 def test_the_devices_of_a_failed_edge_count_at_their_next_edge() -> None:
     edges = [{"name": "east", "devices": ["a"]}, {"name": "west", "devices": ["b"]}]
     config = make_config({"edges": edges, "failover": {"after": 5}})
-    assert node_failures.can_train_without(config, {"east", "b"})
-    assert not node_failures.can_train_without(config, {"a", "b"})
+    assert can_train_without(config, {"east", "b"})
+    assert not can_train_without(config, {"a", "b"})
 
 
 def test_a_device_that_keeps_failing_ends_the_command(shelf, hurried, hierfl) -> None:
