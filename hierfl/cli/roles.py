@@ -118,15 +118,12 @@ def cloud(
     endpoint = None
     expected_nodes = None
     if (config.repeat is not None or stay) and not launched:
-        spawn_process_per_run(
-            open_page_endpoint(page, published_at),
-            choose_runs_folder(config, out) if config.repeat else None,
-        )
+        endpoint = open_page_endpoint(page, published_at)
+        spawn_process_per_run(endpoint, choose_runs_folder(config, out) if config.repeat else None)
     if config.repeat is not None and not launched:
         from hierfl.cloud.between_runs import wait_for_next_run
 
         wait_for_valid_certificate(config, "cloud")
-        endpoint = open_page_endpoint(page, published_at)
         next_run = NextRun.from_config(config, out)
         config = next_run.config
         out = next_run.folder
@@ -140,8 +137,7 @@ def cloud(
     if out is not None and is_run_finished(config, out):
         log.warning("the run in %s is finished%s", out, "" if launched else describe_new_run(out))
         if not launched:  # otherwise the launcher stops the other nodes
-            endpoint = (endpoint or open_page_endpoint(page, published_at)) if stay else None
-            _serve_finished_run(config, out, endpoint, stay)
+            _serve_finished_run(config, out, endpoint if stay else None, stay)
         return
     silence_flower_log()
     if sys.stderr.isatty():  # the live view shows which edges are attached

@@ -180,6 +180,16 @@ def test_a_device_that_dozes_at_the_end_gets_the_model_or_says_so(
 
 
 @side_by_side
+def test_the_page_of_a_cloud_that_stays_keeps_the_port_that_the_kernel_chose(nodes: Nodes) -> None:
+    nodes.configure("")
+    nodes.start("cloud", options=("--stay", "--page=127.0.0.1:0"))
+    nodes.start("east", "west", "a", "b", "c")
+    wait_until(lambda: nodes.text("cloud.log").count("page: ") == 2, 3 * LIMIT_S)
+    during, after = (line for line in nodes.text("cloud.log").splitlines() if "page: " in line)
+    assert during == after
+
+
+@side_by_side
 def test_a_single_run_waits_for_a_device_and_ends_all_when_it_is_finished(nodes: Nodes) -> None:
     everybody = "cloud", "east", "west", "a", "b", "c"
     nodes.configure("quorum: {heartbeat: 3}")
