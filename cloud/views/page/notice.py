@@ -13,6 +13,7 @@ from hierfl.cloud.views.clusters import get_moved_devices
 from hierfl.cloud.views.state import NodeViewState, RunState
 from hierfl.cloud.views.summary import format_metrics
 from hierfl.config import CLOUD
+from hierfl.membership.policy import can_train_without
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.coverage import describe_coverage_gap
 from hierfl.runs.metric_keys import get_line_metrics
@@ -34,7 +35,7 @@ class PageNotice:
     """The notice at the top of the live page.
 
     Attributes:
-        kind: `waiting`: the run makes no progress. `incomplete`: it trains without some nodes.
+        kind: `waiting`: the run makes no progress. `incomplete`: some nodes are absent.
             `finishing`: it has taken all steps. `result`: it is done. `stopped`: it has ended
             early. "": there is nothing to say.
         title: one sentence.
@@ -77,7 +78,9 @@ def build_notice(state: RunState) -> PageNotice:
         return PageNotice()
     moves = [f"{device} to {edge.name}" for device, edge in moved.items()]
     lines = [f"Moved: {join_names(moves, MAX_NAMES)}"] if moves else []
-    return PageNotice("incomplete", f"Training without {absent}", lines)
+    # A run that needs these nodes may still take some steps, before it waits for them.
+    title = "Training without" if can_train_without(state.config, names) else "Not connected:"
+    return PageNotice("incomplete", f"{title} {absent}", lines)
 
 
 def is_stalled(state: RunState, has_absent_nodes: bool) -> bool:

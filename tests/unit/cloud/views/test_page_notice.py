@@ -69,6 +69,7 @@ def test_a_run_that_waits_has_no_speed_no_votes_and_no_remaining_time() -> None:
 
     now = run.show(here("west", "west-1"))
     assert [edge["voters"] for edge in now["edges"]] == [3, None]
+    assert now["notice"]["title"] == "Not connected: west-1"
     now = run.show(after_s=20)
     assert now["waits"] and now["phase"] == "training"
     assert now["notice"] == {
@@ -84,7 +85,8 @@ def test_a_run_that_waits_has_no_speed_no_votes_and_no_remaining_time() -> None:
 
 
 def test_a_run_that_goes_on_without_a_node_does_not_wait() -> None:
-    run = start_training()
+    quorum = CONFIG.quorum.model_copy(update={"edges": 0.5})
+    run = start_training(CONFIG.model_copy(update={"quorum": quorum}))
     run.show(EdgePresence("west", False))
     for round_ in range(2, 9):
         now = run.show(step("east", round_, 4), after_s=1)
