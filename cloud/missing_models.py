@@ -35,6 +35,6 @@ def describe_missing_models(
     remedy = choose_advice(
         "Start such a device again while its parents, up to the cloud, run with --stay, or copy "
         "the model: hierfl export RUN --out FOLDER",
-        "Such a device asks again by itself; `hierfl deploy status TOPOLOGY` shows its parents.",
+        "Such a device asks again while it runs; `hierfl deploy status TOPOLOGY` shows all nodes.",
     )
     return f"{problem}. {remedy}"

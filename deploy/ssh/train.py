@@ -141,7 +141,8 @@ class RunProgress:
     def _print_once(self, line: str) -> None:
         if line not in self._shown_lines:
             self._shown_lines.add(line)
-            print(escape_unprintable(self._deployment.fill_in_commands(line)), flush=True)
+            lines = self._deployment.fill_in_commands(line).split("\n")
+            print("\n  ".join(map(escape_unprintable, lines)), flush=True)
 
     def _check_nodes(self, nodes: NodeFailureWatch) -> None:
         """Raise the error of failed nodes that the run needs; name those that it can do without."""
@@ -153,8 +154,7 @@ class RunProgress:
         failed = {name for unit in failures for name in unit.identities}
         if can_train_without(deployment.config, failed):
             for cause, names in names_by_cause.items():
-                problem = cause.partition("\n")[0]
-                self._print_once(f"the run can go on, but {join_names(names)} failed: {problem}")
+                self._print_once(f"the run can go on, but {join_names(names)} failed: {cause}")
             return
         cause, names = next(iter(names_by_cause.items()))
         problem, _, advice = deployment.fill_in_commands(cause).partition("\n")

@@ -164,7 +164,8 @@ def test_a_device_that_the_run_can_spare_is_only_named(shelf, hurried, hierfl, m
     shelf.write_status(1, 3, absent={"pi-2": ""})
     with hold_lock(run / ".lock", "the run"):
         done = hierfl(*TRAIN)
-    assert done.code == 0 and "the run can go on, but pi-2 failed: /srv/rows" in done.out
+    assert done.code == 0
+    assert "can go on, but pi-2 failed: /srv/rows: there is no such folder\n  Copy it." in done.out
 
 
 def test_ctrl_c_stops_only_the_watching(trained, play, hierfl) -> None:
