@@ -60,6 +60,7 @@ class RunFiles:
     HOSTS = "hosts.json"  # this and the next two are of runs with `--hosts`
     APP_FILES = "app-files"
     HOSTS_OWNER = ".hosts.owner"  # in `--out`: the name by which the hosts know its commands
+    TRIALS = "trials.json"  # above the runs of an experiment
     EARLIER_SUMMARY = "summary-{rounds}.json"  # of a run that was then continued
     EARLIER_RESULTS = (
         "earlier"  # with -1, -2, ...: the results before a run started over or went on

@@ -250,6 +250,7 @@ def _build_algorithm_row(
             "std": score["std"],
             **settings,
             **sent,
+            "round_steps": steps,
         }
         if metric != default_metric:
             record[get_metric_key(metric)] = scores[metric][split]["mean"]

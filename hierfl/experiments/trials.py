@@ -540,8 +540,6 @@ def _prepare_trial_command(
 # -- the list of all trials ------------------------------------------------------------------------
 
 
-REGISTRY_FILE = "trials.json"
-
 REGISTRY_LOCK_TIMEOUT_S = 600.0
 """Seconds to wait for the registry while another command checks trials or writes the table."""
 
@@ -578,7 +576,7 @@ class TrialRegistry:
                     hold_lock(self._out / ".trials.lock", str(self._out), REGISTRY_LOCK_TIMEOUT_S)
                 )
             with suppress(OSError, ValueError):
-                self._entries = dict(json.loads((self._out / REGISTRY_FILE).read_bytes()))
+                self._entries = dict(json.loads((self._out / RunFiles.TRIALS).read_bytes()))
             yield
 
     def is_taken(self, name: str, setting: Mapping[str, str]) -> bool:
@@ -593,7 +591,7 @@ class TrialRegistry:
                 "common": self._experiment_digest,
             }
         with suppress(OSError):  # the first trial will report an unwritable folder
-            replace_file(self._out / REGISTRY_FILE, json.dumps(self._entries, indent=2).encode())
+            replace_file(self._out / RunFiles.TRIALS, json.dumps(self._entries, indent=2).encode())
 
     def merge_registered_trials(
         self, trials: Sequence[ExperimentTrial]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import chain, islice
@@ -68,6 +69,10 @@ def _list_groups(folder: Path) -> list[list[Path]]:
     children = []
     with suppress(OSError):
         children = sorted(folder.iterdir())
+    with suppress(OSError, ValueError, TypeError):  # an experiment's runs keep the user's order
+        trials = json.loads((folder / RunFiles.TRIALS).read_bytes())
+        places = {name: place for place, name in enumerate(trials)}
+        children.sort(key=lambda child: places.get(child.name, len(places)))
     groups = [list_series_folders(folder)]
     for child in children:
         if child.name.isdecimal() or child.name.startswith("."):

@@ -31,6 +31,7 @@ from hierfl.experiments.comparison import (
 from hierfl.experiments.table import build_comparison_table
 from hierfl.experiments.trials import ExperimentTrial, filter_trials, make_folder_name, make_trial
 from hierfl.report.plot import align_seed_curves
+from hierfl.report.run_folders import choose_plotted_runs
 from hierfl.runs.results import Metrics, RunResult, load_run_result
 from tests.support.nodes.harness import TINY_DATASET, TINY_FOLDER
 from tests.unit.conftest import Run
@@ -90,6 +91,9 @@ def test_the_table_matches_the_results_of_the_runs(hierfl: Run, tree: Path) -> N
     assert [(line["algorithm"], line["split"]) for line in lines] == [
         (name, split) for name in BOTH.split(",") for split in ("iid", "inter")
     ]
+    assert int(lines[0]["round_steps"]) == numbers["algorithms"]["hier-signsgd"]["round_steps"]
+    plotted, _, _ = choose_plotted_runs([Path("out")], None)
+    assert [*dict.fromkeys(run.config.algorithm.name for run in plotted)] == BOTH.split(",")
     signs = numbers["algorithms"]["hier-signsgd"]["accuracy"]["iid"]
     assert f"| {100 * signs['mean']:.1f} ± {100 * signs['std']:.1f} |" in text
     assert len({line.count("|") for line in text.splitlines() if "|" in line}) == 1
