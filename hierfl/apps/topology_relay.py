@@ -52,8 +52,10 @@ class TopologyRelay(RelayGrid):
             if (device := self.get_device_id(child)) is not None:
                 routes[device] = child
                 continue
+            # With `failover`, the membership learns of a moved device before the relay's next list.
+            arrived = link.roster[link.names[child]].member.devices
             for name in link.exchange_members.list_devices(link.names[child]):
-                if self._ids[name] in connected or name not in link.absent_nodes:
+                if self._ids[name] in connected or name in arrived or name not in link.absent_nodes:
                     routes[self._ids[name]] = child
                 else:
                     unreachable.append(name)
