@@ -267,9 +267,9 @@ def test_a_quorum_finishes_without_a_node(site, fault):
         site.kill("b")
     assert site.running["cloud"].wait(WAIT_S) == 0
     assert read_voters(site.folder, "a", 2) == ["ab", "ab", "a", "a"]
-    assert metrics(site.run)[-1]["absent"] == ["b"] and "went on without b" in site.read(
-        "cloud.log"
-    )
+    assert metrics(site.run)[-1]["absent"] == ["b"]
+    notice = "b has disconnected during the vote" if fault == "killed" else "went on without b"
+    assert notice in site.read("cloud.log")
 
 
 @each_case

@@ -158,7 +158,8 @@ def test_a_run_of_another_model_is_refused_before_anything_is_written(tmp_path_f
         write_network(HERE)
         other_rows()
     assert "code has changed" not in type_in(EXTEND)
-    type_in("run tree.yaml --out whole --set algorithm.rounds=4")
+    kept = "--set algorithm.name=hier-signsgd" if release else ""  # that release's default
+    type_in(f"run tree.yaml --out whole --set algorithm.rounds=4 {kept}")
     assert summary(OUT)["model_sha256"] == summary(Path("whole"))["model_sha256"]
 
 
