@@ -166,6 +166,7 @@ def test_the_page_shows_the_comparison_of_the_devices_that_are_no_boards(tmp_pat
     names = ["a", "b", "board"]
     devices = {name: draw_rows(seed, 100, [1, 1]) for seed, name in enumerate(names)}
     make_site_topology(tmp_path, devices).replace(
+        "algorithm.name=ef-lion",
         "algorithm.rounds=2",
         "algorithm.edge_steps=5",
         "adapt.steps=20",
