@@ -132,7 +132,10 @@ static const char *get_label(summary_job *job, const hierfl_row *row) {
 static float read_number(summary_job *job, size_t i) {
     static const float codes[] = {-999,     -999.25f,  -999.9f, -999.99f, -9999,
                                   -9999.9f, -9999.99f, -99999,  -999999};
-    float value = job->positions[i] == HIERFL_ABSENT ? NAN : job->cells[job->positions[i]];
+    if (job->positions[i] == HIERFL_ABSENT) {
+        return NAN;
+    }
+    float value = job->cells[job->positions[i]];
     if (job->missing & HIERFL_BLANKS_CODES && hierfl_is_finite(value) && value < job->lowest[i]) {
         for (size_t code = 0; code < sizeof codes / sizeof *codes; code++) {
             if (value == codes[code] && value < 4 * job->lowest[i]) {
