@@ -243,6 +243,7 @@ def test_one_bad_device_does_not_stop_the_others(fault: str, said: str, tmp_path
         "4",
         "--edges",
         "2",
+        "--edge-mode=strategy",  # relayed replies meet the app's own strategy, as under Flower
         "--run-config",
         f'results="{results}"',
         cwd=tmp_path,
@@ -252,12 +253,15 @@ def test_one_bad_device_does_not_stop_the_others(fault: str, said: str, tmp_path
     assert json.loads(results.read_text()) == [[pytest.approx((0 + 2 + 3) / 3)] * 2]
 
 
-@pytest.mark.slow
-def test_an_app_that_fails_everywhere_ends_in_one_screen(tmp_path: Path) -> None:
+@pytest.mark.slow(cases=None)
+@pytest.mark.parametrize(("options", "child"), [((), "node"), (("--edge-mode=strategy",), "edge")])
+def test_an_app_that_fails_everywhere_ends_in_one_screen(
+    options: tuple[str, ...], child: str, tmp_path: Path
+) -> None:
     app = write_app(tmp_path / "app", FAULTY.replace("FAULT", "raise KeyError('weights')"))
-    done = hierfl("flower", "run", str(app), "--nodes", "4", "--edges", "2", cwd=tmp_path)
+    done = hierfl("flower", "run", str(app), "--nodes=4", "--edges=2", *options, cwd=tmp_path)
     assert done.returncode == 1
-    assert re.search("every node failed; edge-[01] said", done.stderr), done.stderr
+    assert re.search(f"every node failed; {child}-[0-3] said", done.stderr), done.stderr
     assert "KeyError" in done.stderr
     assert "Traceback" not in done.stderr and len(done.stderr.splitlines()) < 25
 
