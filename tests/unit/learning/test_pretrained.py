@@ -23,6 +23,7 @@ from tests.support.suite.expected_warnings import (
     LACKING_CLASSES,
     NO_BETTER_THAN_BASELINE,
     NOTHING_HELD_OUT,
+    UNCHANGED_PARAMETERS,
     allow_warnings,
 )
 from tests.unit.conftest import Run
@@ -124,7 +125,8 @@ def test_a_folder_carries_its_encoder(hierfl: Run) -> None:
 
 
 @pytest.mark.parametrize("name", [RESNET, DINO, MINILM])
-@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE, NOTHING_HELD_OUT)
+# The four steps of a bias can cancel each other.
+@allow_warnings(LACKING_CLASSES, NO_BETTER_THAN_BASELINE, NOTHING_HELD_OUT, UNCHANGED_PARAMETERS)
 def test_a_graph_goes_from_the_sample_to_the_class(name: str, hierfl: Run) -> None:
     runtime = pytest.importorskip("onnxruntime")
     pytest.importorskip("onnxscript")
