@@ -30,7 +30,7 @@ PACED = ("speeds={east-*: 1s, west-*: 4s}", "algorithm.round_time=8.5s")
 
 @pytest.mark.medium
 def test_each_edge_takes_the_steps_that_fit(tmp_path: Path) -> None:
-    result = run(tmp_path, *PACED)
+    result = run(tmp_path, *PACED, "algorithm.name=hier-signsgd")  # its ballots have no scales
     assert [line["edge_steps"] for line in result.metrics] == [{"east": 8, "west": 2}] * ROUNDS
     assert result.axis("steps") == [5, 10, 15]
     assert result.axis("time") == pytest.approx([8, 16, 24], abs=0.2)
@@ -122,10 +122,18 @@ CRASHES = [
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("a_second_a_step")
-def test_a_node_that_crashes_learns_how_many_steps_its_round_had(tmp_path: Path) -> None:
-    expected, _ = crashing_nodes.run({}, False, ["algorithm.edge_steps=4"], tmp_path / "fixed")
+@pytest.mark.parametrize(
+    ("algorithm", "undisturbed"),
+    # The drift correction of ef-muon depends on `edge_steps` even with `round_time`.
+    [("hier-signsgd", "algorithm.edge_steps=4"), ("ef-muon", "algorithm.round_time=4.5s")],
+)
+def test_a_node_that_crashes_learns_how_many_steps_its_round_had(
+    tmp_path: Path, algorithm: str, undisturbed: str
+) -> None:
+    named = f"algorithm.name={algorithm}"
+    expected, _ = crashing_nodes.run({}, False, [named, undisturbed], tmp_path / "undisturbed")
     for i, (name, message, machine) in enumerate(CRASHES):
-        crashes, sets = {name: {message: "after"}}, ["algorithm.round_time=4.5s"]
+        crashes, sets = {name: {message: "after"}}, [named, "algorithm.round_time=4.5s"]
         base, restarts = crashing_nodes.run(crashes, machine, sets, tmp_path / str(i))
         assert base == expected and restarts, (name, message, machine)
 

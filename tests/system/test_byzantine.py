@@ -13,6 +13,7 @@ pytestmark = pytest.mark.slow
 DIGITS = [
     "model=mlp",
     "data.dataset=digits",
+    "algorithm.name=hier-signsgd",
     "algorithm.batch_size=32",
     "algorithm.rounds=10",
     "edges=[{name: east, devices: 10}]",

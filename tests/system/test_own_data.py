@@ -152,6 +152,7 @@ def test_statistics_that_are_only_sums_lead_to_the_same_bits(moment: str, tmp_pa
 
 EVALUATE = [
     "data.validation=0.25",
+    "algorithm.name=hier-signsgd",  # the default reaches the target in the first round
     "algorithm.rounds=8",
     "algorithm.lr=0.01",
     "evaluate={metric: accuracy, stop_at: 0.7, keep_best: true}",
