@@ -457,14 +457,15 @@ def test_a_container_reads_no_secret_of_a_project_that_is_its_data(project, tmp_
 def test_a_slow_containers_late_ballots_count(project):
     tree = yaml.safe_load(TINY_TOPOLOGY) | yaml.safe_load(TOPOLOGY)
     tree["algorithm"]["edge_steps"] = 10
-    del tree["restart"]
     (project.folder / "topology.yaml").write_text(yaml.safe_dump(tree))
     (project.folder / "sleeping.py").write_text(ALWAYS_SLEEPING_TASK)
     project.type(COMPOSE_IN_IMAGE)
     with project.remove_afterwards():
         project.type("docker compose up -d")
         project.wait_for_log("cloud", "nodes that connect later are told so")
-        assert re.search(r"slow.* in (only )?[1-5]\d% of the steps", project.read_log("cloud"))
+        result = json.loads(project.execute("cloud", "cat", "/state/demo/summary.json"))
+        slow = result["device_shares"]["slow"]
+        assert 0.1 <= slow["counted_share"] < 0.6 and slow["made_up_share"] > 0
 
 
 @with_engines(DOCKER)

@@ -24,7 +24,7 @@ def test_the_shares_cover_a_continued_run_and_no_unused_name(tmp_path):
     assert done.returncode == 0, done.stderr
     done = hierfl("run", "--resume", "--set", "algorithm.rounds=3", "--out", str(folder))
     assert done.returncode == 0, done.stderr
-    whole = {"ballots": 3 * 2 * 4, "counted_share": 1, "data_share": 0.5}
+    whole = {"ballots": 3 * 2 * 4, "counted_share": 1, "made_up_share": 0, "data_share": 0.5}
     assert summary(folder)["device_shares"] == {"e-0": whole, "e-1": whole}
     assert "missing" not in summary(folder)["evaluated_on"]
     assert "little say" not in done.stdout
