@@ -142,11 +142,12 @@ def load():
 
 def train(folder, name, **keys):
     is_task = issubclass(globals()[name], hierfl.Task)
+    schedule = {"edge_steps": 4, "rounds": 3, "batch_size": 16}
     settings = {
         "model": f"{__name__}:Plain",
         "task" if is_task else "model": f"{__name__}:{name}",
         "data": {"dataset": f"{__name__}:load", "partition": {"kind": "iid"}},
-        "algorithm": {"lr": 0.03, "edge_steps": 4, "rounds": 3, "batch_size": 16},
+        "algorithm": {"name": "hier-signsgd", "lr": 0.03} | schedule,
         "edges": [{"name": "east", "devices": ["a", "b", "c"]}],
     }
     return hierfl.run(settings | keys, runtime="memory", out=folder, progress=False)

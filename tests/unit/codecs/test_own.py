@@ -231,7 +231,8 @@ def test_the_example_rounds_to_half_precision() -> None:
 
 @pytest.mark.medium
 def test_the_example_runs(tmp_path: Path) -> None:
-    config = resolve_config(load_config(None, ["runtime=memory", *TINY, f"downlink.codec={HALF}"]))
+    keys = ["runtime=memory", "algorithm.name=hier-signsgd", f"downlink.codec={HALF}"]
+    config = resolve_config(load_config(None, [*TINY, *keys]))
     run_in_memory(config, tmp_path, View())
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert (

@@ -194,6 +194,7 @@ def test_the_assignment_problem_has_capacities_reach_and_histograms(inter: Path)
 @pytest.mark.slow
 def test_votes_of_edges_that_see_all_classes_learn_more(hierfl: Run, inter: Path) -> None:
     sets = ["--set", "allowed_edges={}", "--set", "edges.west.capacity="]
+    sets += ["--set", "algorithm.name=hier-signsgd"]
     gained = []
     for seed in (1, 2):
         seeded = [*sets, "--set", f"seed={seed}"]

@@ -91,10 +91,13 @@ def test_what_0_12_0_stores_of_a_topology_means_that_topology(
     assert printed.returncode == 0, printed.stderr
     for settings, stored in zip(SETTINGS, json.loads(printed.stdout), strict=True):
         values, run_config, deployed_topology = stored
-        kept = [*settings, "restart=never"]  # the default of 0.12.0
+        kept = [*settings, "restart=never"]  # the defaults of 0.12.0
+        if not any("ef-lion" in key or key.startswith("app") for key in settings):
+            kept.append("algorithm.name=hier-signsgd")
         config = load_config(None, kept)
-        header = migrate_checkpoint_header({"config": values}, stored_format=3)
-        assert header["config"] == collect_run_values(config), settings
+        if config.app is None:  # an app's run stores replies, and no checkpoints
+            header = migrate_checkpoint_header({"config": values}, stored_format=3)
+            assert header["config"] == collect_run_values(config), settings
         if config.data.dataset.csv is not None:  # a stored run keeps the rows of its tables
             config = load_config(None, [*kept, "data.dataset.csv.screening=none"])
         assert read_config(run_config) == config == read_config(deployed_topology), settings
