@@ -270,15 +270,16 @@ def can_fail_over(config: Config, absent: Collection[str]) -> bool:
 
 def can_train_without(config: Config, failed: Collection[str]) -> bool:
     """Return whether a run can go on without some nodes, also with devices at other edges."""
-    return _has_needed_children(config, failed, CLOUD) or can_fail_over(config, failed)
+    tree = config.tree
 
+    def is_usable(name: str) -> bool:
+        if name in failed:
+            return False
+        children = tree.children.get(name, ())
+        left = sum(map(is_usable, children))
+        return left == len(children) or left >= count_needed_children(config, name)
 
-def _has_needed_children(config: Config, failed: Collection[str], node: str) -> bool:
-    if node in failed:
-        return False
-    children = config.tree.children.get(node, ())
-    left = sum(_has_needed_children(config, failed, child) for child in children)
-    return left == len(children) or left >= count_needed_children(config, node)
+    return is_usable(CLOUD) or can_fail_over(config, failed)
 
 
 def _find_optional_children(tree: Tree, parent: str, is_launched: bool) -> frozenset[str]:

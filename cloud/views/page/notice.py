@@ -13,6 +13,7 @@ from hierfl.cloud.views.clusters import get_moved_devices
 from hierfl.cloud.views.state import NodeViewState, RunState
 from hierfl.cloud.views.summary import format_metrics
 from hierfl.config import CLOUD
+from hierfl.config.tree import Tree
 from hierfl.membership.policy import can_train_without
 from hierfl.quoting import escape_unprintable
 from hierfl.runs.coverage import describe_coverage_gap
@@ -59,7 +60,10 @@ def build_notice(state: RunState) -> PageNotice:
         lines = [f"The last run: {result}"] if result else []
         return PageNotice("waiting", "Waiting for the next run", lines)
     moved = get_moved_devices(state)
-    names = [name for name in _iter_absent_names(state, state.nodes[CLOUD]) if name not in moved]
+    tree = state.config.tree
+    names = [
+        name for name in _iter_absent_names(state, tree, state.nodes[CLOUD]) if name not in moved
+    ]
     absent = join_names(names, MAX_NAMES)
     if state.phase == "waiting":
         title = f"Waiting for {absent}" if absent else "Waiting for the training to start"
@@ -79,7 +83,8 @@ def build_notice(state: RunState) -> PageNotice:
     moves = [f"{device} to {edge.name}" for device, edge in moved.items()]
     lines = [f"Moved: {join_names(moves, MAX_NAMES)}"] if moves else []
     # A run that needs these nodes may still take some steps, before it waits for them.
-    title = "Training without" if can_train_without(state.config, names) else "Not connected:"
+    unusable = {*names, *_list_unused_names(state, tree)}
+    title = "Training without" if can_train_without(state.config, unusable) else "Not connected:"
     return PageNotice("incomplete", f"{title} {absent}", lines)
 
 
@@ -111,20 +116,26 @@ def _estimate_pause_s(state: RunState) -> float:
     return step_s + max([0.0, *map(median_low, pauses.values())])
 
 
-def _iter_absent_names(state: RunState, parent: NodeViewState) -> Iterator[str]:
+def _list_unused_names(state: RunState, tree: Tree) -> list[str]:
+    """Return the nodes that may join, but have never done so."""
+    children = (child for parent in tree.least for child in state.nodes[parent].children)
+    return [child.name for child in children if not child.has_joined]
+
+
+def _iter_absent_names(state: RunState, tree: Tree, parent: NodeViewState) -> Iterator[str]:
     """Yield the expected nodes below `parent` that are absent, but not the nodes below these."""
     for child in parent.children:
-        if parent.name in state.config.tree.least and not child.has_joined:
+        if parent.name in tree.least and not child.has_joined:
             continue  # it may join, but is not expected
         known = child.state
         is_unheard = known is None and child.connected_children is None
         if (known and known.state in ABSENT_STATES) or (is_unheard and state.phase == "waiting"):
             yield child.name
         else:
-            yield from _iter_absent_names(state, child)
+            yield from _iter_absent_names(state, tree, child)
     lacking = parent.min_children - (parent.connected_children or 0)
-    if lacking > 0 and state.phase == "waiting" and parent.name in state.config.tree.least:
-        kind = "device" if parent.name in state.config.tree.clusters else "edge"
+    if lacking > 0 and state.phase == "waiting" and parent.name in tree.least:
+        kind = "device" if parent.name in tree.clusters else "edge"
         yield f"{format_count(lacking, f'more {kind}')} at {parent.name}"
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from hierfl.cloud.views.base import (
     EdgePresence,
     EdgeProgress,
@@ -59,6 +61,20 @@ def test_devices_that_may_join_are_counted_and_not_named() -> None:
         EdgePresence("e", True), EdgeProgress("e", DevicesAttached(1, 3, ("e-0", "e-2")))
     )
     assert now["notice"]["title"] == "Waiting for 1 more device at e"
+
+
+@pytest.mark.parametrize("devices", [3, "any"])
+@pytest.mark.parametrize(("joined", "title"), [(2, "Not connected:"), (3, "Training without")])
+def test_only_devices_that_have_joined_can_replace_another(devices, joined, title) -> None:
+    config = load_config(None, [f"edges=[{{name: e, devices: {devices}, least: 2}}]"])
+    names = config.tree.clusters["e"]
+
+    def attach(count: int) -> Event:
+        return EdgeProgress("e", DevicesAttached(count, len(names), names[count:]))
+
+    run = ClockedRun(config)
+    run.show(EdgePresence("e", True), attach(joined), TrainingStarted(FORECAST), step("e", 1, 1))
+    assert run.show(attach(joined - 1))["notice"]["title"] == f"{title} {names[joined - 1]}"
 
 
 def test_a_run_that_waits_has_no_speed_no_votes_and_no_remaining_time() -> None:
