@@ -254,6 +254,17 @@ def test_one_bad_device_does_not_stop_the_others(fault: str, said: str, tmp_path
 
 
 @pytest.mark.slow(cases=None)
+@pytest.mark.parametrize("fault", ["raise ValueError('no data here')", "return None"])
+def test_a_relayed_error_does_not_stop_the_other_devices(fault: str, tmp_path: Path) -> None:
+    app = write_app(tmp_path / "app", FAULTY.replace("FAULT", f"if partition == 1: {fault}"))
+    results = tmp_path / "results.json"
+    options = ["--nodes=4", "--edges=2", "--run-config", f'results="{results}"']
+    done = hierfl("flower", "run", str(app), *options, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(results.read_text()) == [[pytest.approx((0 + 2 + 3) / 3)] * 2]
+
+
+@pytest.mark.slow(cases=None)
 @pytest.mark.parametrize(("options", "child"), [((), "node"), (("--edge-mode=strategy",), "edge")])
 def test_an_app_that_fails_everywhere_ends_in_one_screen(
     options: tuple[str, ...], child: str, tmp_path: Path
