@@ -337,6 +337,7 @@ def run_comparison(
         table = add_reference_rows(build_comparison_table(all_trials, target_value), all_trials)
         print(f"\n{table.text}")  # print first: the folder may be read-only
         table.write(out)
+        registry.order_entries(all_trials)
         print(f"{write_comparison_plot(all_trials, out / PLOT_FILE)}\nresults: {out}")
 
 

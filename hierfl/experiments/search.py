@@ -126,6 +126,7 @@ def run_sweep(
         table = build_sweep_table(all_trials, target_value)
         print(f"\n{table.text}")  # print first: the folder may be read-only
         table.write(out)
+        registry.order_entries(all_trials)
         print(write_sweep_plot(all_trials, out / PLOT_FILE))
     print(f"results: {out}")
 

@@ -590,6 +590,15 @@ class TrialRegistry:
                 "setting": trial.setting,
                 "common": self._experiment_digest,
             }
+        self._write_entries()
+
+    def order_entries(self, trials: Sequence[ExperimentTrial]) -> None:
+        """Give trials.json the order of a table, for plots; call this inside `lock_and_load`."""
+        names = [trial.folder.name for trial in trials if trial.folder.name in self._entries]
+        self._entries = dict.fromkeys(names) | self._entries
+        self._write_entries()
+
+    def _write_entries(self) -> None:
         with suppress(OSError):  # the first trial will report an unwritable folder
             replace_file(self._out / RunFiles.TRIALS, json.dumps(self._entries, indent=2).encode())
 

@@ -536,3 +536,13 @@ def test_devices_own_data_are_not_partitioned_again(hierfl: Run, tree: Path) -> 
     )
     assert result.code == 2
     assert "each device has its own data" in result.err and "--splits topology" in result.err
+
+
+@pytest.mark.slow
+def test_curves_have_the_order_of_a_table_of_two_commands(hierfl: Run, tree: Path) -> None:
+    for name in ("hier-signsgd", "ef-lion"):
+        choice = ["--algorithms", name, "--splits", "iid", "--seeds", "1"]
+        assert hierfl("compare", tree, *choice, "--out", "out").code == 0
+    rows = [*json.loads(Path("out/table.json").read_text())["algorithms"]]
+    plotted, _, _ = choose_plotted_runs([Path("out")], None)
+    assert [run.config.algorithm.name for run in plotted] == rows == ["ef-lion", "hier-signsgd"]
