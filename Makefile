@@ -78,7 +78,7 @@ RESUMED_PYTEST = $(BIN)/python -m pytest -ra -p tests.support.suite.progress --p
 
 demo: $(STAMP)
 	$(BIN)/hierfl data get fashion-mnist
-	$(BIN)/hierfl run
+	$(BIN)/hierfl run examples/demo.yaml
 
 test: $(STAMP)
 	@$(MAKE) --no-print-directory -j2 lint pytest
