@@ -82,8 +82,9 @@ def build_notice(state: RunState) -> PageNotice:
         return PageNotice()
     moves = [f"{device} to {edge.name}" for device, edge in moved.items()]
     lines = [f"Moved: {join_names(moves, MAX_NAMES)}"] if moves else []
+    optional = {child for parent in tree.least for child in tree.children[parent]}
+    unusable = (optional - state.joined_nodes).union(names)
     # A run that needs these nodes may still take some steps, before it waits for them.
-    unusable = {*names, *_list_unused_names(state, tree)}
     title = "Training without" if can_train_without(state.config, unusable) else "Not connected:"
     return PageNotice("incomplete", f"{title} {absent}", lines)
 
@@ -114,12 +115,6 @@ def _estimate_pause_s(state: RunState) -> float:
         pause_s = (line["wall_s"] - before["wall_s"] - stepping_s) / rounds
         pauses.setdefault(bool(get_line_metrics(line)), []).append(pause_s)
     return step_s + max([0.0, *map(median_low, pauses.values())])
-
-
-def _list_unused_names(state: RunState, tree: Tree) -> list[str]:
-    """Return the nodes that may join, but have never done so."""
-    children = (child for parent in tree.least for child in state.nodes[parent].children)
-    return [child.name for child in children if not child.has_joined]
 
 
 def _iter_absent_names(state: RunState, tree: Tree, parent: NodeViewState) -> Iterator[str]:
