@@ -51,6 +51,7 @@ def test_nodes_get_the_same_context_as_under_flower(tmp_path: Path) -> None:
     assert [reply["pids"] for reply in first] == [reply["pids"] for reply in second]
     pids = {pid for reply in first for pid in reply["pids"]}
     assert len(pids) == 3 + 1  # the nodes, and the process that they were forked from
+    wait_gone([reply["pids"][0] for reply in first], limit=0)
     wait_gone([*pids])  # the kernel ends that process after the first fork server has died
     draws = [draw for replies in (first, second) for reply in replies for draw in reply["draws"]]
     assert len({*draws}) == len(draws)  # no node repeats another's random numbers

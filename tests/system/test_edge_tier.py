@@ -265,14 +265,16 @@ def test_a_relayed_error_does_not_stop_the_other_devices(fault: str, tmp_path: P
 
 
 @pytest.mark.slow(cases=None)
-@pytest.mark.parametrize(("options", "child"), [((), "node"), (("--edge-mode=strategy",), "edge")])
+@pytest.mark.parametrize(
+    ("options", "child"), [((), "node-[0-3]"), (("--edge-mode=strategy",), "edge-[01]")]
+)
 def test_an_app_that_fails_everywhere_ends_in_one_screen(
     options: tuple[str, ...], child: str, tmp_path: Path
 ) -> None:
     app = write_app(tmp_path / "app", FAULTY.replace("FAULT", "raise KeyError('weights')"))
     done = hierfl("flower", "run", str(app), "--nodes=4", "--edges=2", *options, cwd=tmp_path)
     assert done.returncode == 1
-    assert re.search(f"every node failed; {child}-[0-3] said", done.stderr), done.stderr
+    assert re.search(f"every node failed; {child} said", done.stderr), done.stderr
     assert "KeyError" in done.stderr
     assert "Traceback" not in done.stderr and len(done.stderr.splitlines()) < 25
 
