@@ -83,7 +83,7 @@ def build_notice(state: RunState) -> PageNotice:
     moves = [f"{device} to {edge.name}" for device, edge in moved.items()]
     lines = [f"Moved: {join_names(moves, MAX_NAMES)}"] if moves else []
     optional = {child for parent in tree.least for child in tree.children[parent]}
-    unusable = (optional - state.joined_nodes).union(names)
+    unusable = (optional - state.joined_nodes - moved.keys()).union(names)
     # A run that needs these nodes may still take some steps, before it waits for them.
     title = "Training without" if can_train_without(state.config, unusable) else "Not connected:"
     return PageNotice("incomplete", f"{title} {absent}", lines)

@@ -77,6 +77,16 @@ def test_only_devices_that_have_joined_can_replace_another(devices, joined, titl
     assert run.show(attach(joined - 1))["notice"]["title"] == f"{title} {names[joined - 1]}"
 
 
+def test_devices_that_have_only_been_guests_can_replace_another() -> None:
+    edges = "edges=[{name: a, devices: 3, least: 2}, {name: b, devices: 3, least: 2}]"
+    run = ClockedRun(load_config(None, [edges, "failover={}"]))
+    run.show(EdgePresence("a", True), EdgePresence("b", False))
+    run.show(EdgeProgress("a", DevicesAttached(2, 3, ("a-2",))), TrainingStarted(FORECAST))
+    run.show(RoundEvaluated(replace(evaluated(1).metrics, away={"b-0": "a", "b-1": "a"})))
+    now = run.show(EdgeProgress("a", DevicesAttached(1, 3, ("a-1", "a-2"))))
+    assert now["notice"]["title"] == "Training without a-1, b"
+
+
 def test_a_run_that_waits_has_no_speed_no_votes_and_no_remaining_time() -> None:
     run = start_training()
     now = run.show()
