@@ -594,7 +594,12 @@ class TrialRegistry:
 
     def order_entries(self, trials: Sequence[ExperimentTrial]) -> None:
         """Give trials.json the order of a table, for plots; call this inside `lock_and_load`."""
-        names = [trial.folder.name for trial in trials if trial.folder.name in self._entries]
+        # A row's first trial can be the placeholder of a missing seed, which has no entry.
+        rows: dict[tuple[str, ...], list[str]] = {}
+        for trial in trials:
+            row = tuple(value for key, value in trial.setting.items() if key != "seed")
+            rows.setdefault(row, []).append(trial.folder.name)
+        names = [name for row in rows.values() for name in row if name in self._entries]
         self._entries = dict.fromkeys(names) | self._entries
         self._write_entries()
 

@@ -15,6 +15,7 @@ from markdown_it import MarkdownIt
 from hierfl.config import load_config
 from hierfl.experiments.table import ExperimentTable, build_sweep_table
 from hierfl.experiments.trials import ExperimentTrial, TrialRegistry, make_trial
+from hierfl.report.run_folders import choose_plotted_runs
 from hierfl.runs.folder import claim_run_folder
 from tests.support.nodes.harness import started
 from tests.unit.conftest import Run
@@ -217,3 +218,14 @@ def test_names_stay_text_in_markdown_and_latex(tmp_path: Path) -> None:
     assert [*map(unescape, re.findall("<t[hd]>(.*)</t[hd]>", html))] == [*names, *names[::-1]]
     assert "<p>With *l*.</p>" in html
     assert "\n{[}64,32] & " in (tmp_path / "table.tex").read_text()
+
+
+@pytest.mark.slow
+def test_curves_have_the_order_of_rows_that_lack_a_seed(hierfl: Run, tree: Path) -> None:
+    for seed, rate in ((1, 0.02), (2, 0.01)):
+        grid = ["--grid", f"seed={seed}", "--grid", f"algorithm.lr={rate}"]
+        assert hierfl("sweep", tree, *grid, "--out", "out").code == 0
+    table = json.loads(Path("out/table.json").read_text())
+    rates = [float(row["setting"]["algorithm.lr"]) for row in table]
+    plotted, _, _ = choose_plotted_runs([Path("out")], None)
+    assert [run.config.algorithm.lr for run in plotted] == rates == [0.01, 0.02]
