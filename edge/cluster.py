@@ -406,7 +406,11 @@ class EdgeCluster(InnerNodeFollower):
         """Take a repeated base's placement, which says which device votes at which edge."""
         placement = self._placed.parse_placement(base)
         has_changed = placement != self._placed.placement
-        if self._recovery.has_trained and (has_changed or self._report is None):
+        # A restarted cloud begins a round anew so that restarted devices regain its state before
+        # they move. A report that the edge has kept would spare the devices that round.
+        is_begun_anew = placement.serial != self._placed.placement.serial
+        must_repeat = has_changed or (is_begun_anew and self._config.mobility is not None)
+        if self._recovery.has_trained and (must_repeat or self._report is None):
             self._restart_round(self.start.round)
         self._model.message = replace(self._model.message, placement=base.placement)
         self._set_placement(placement)
