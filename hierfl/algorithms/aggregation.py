@@ -20,6 +20,9 @@ coordinates in which one device alone has large gradients, as for a class that o
 `trust` uses a device's history and not only its last ballot, so it rarely leaves out an honest one.
 `median` (Yin et al. 2018, arXiv 1803.01498) removes what only one device has. `nearest` (Allouah et
 al. 2023, arXiv 2302.01772) first mixes what only one device has into the vectors of the neighbours.
+
+The mean of `auto` shrinks only ballots that are far beyond those of honest devices, as from inputs
+in another unit; see `outliers`. This guards against a mistake, not against an attack.
 """
 
 from __future__ import annotations
@@ -66,12 +69,14 @@ class BallotAggregator:
 
     Attributes:
         method: one of `AGGREGATION_METHODS`.
+        shrinks_outliers: whether an edge applies the factors of `outliers` first.
 
     Raises:
         ConfigError: if there is no such method.
     """
 
     method: str
+    shrinks_outliers: bool = False
 
     def __post_init__(self) -> None:
         options.check_choice("aggregation", self.method, AGGREGATION_METHODS)
@@ -84,7 +89,7 @@ class BallotAggregator:
             return cls(option)
         if settings.admits_strangers:
             return cls("clip")
-        return cls("mean")
+        return cls("mean", shrinks_outliers=True)
 
     @property
     def weights_late_ballots(self) -> bool:
@@ -113,7 +118,7 @@ class BallotAggregator:
         if self.method == "clip-norm":
             wholes = (read(slice(0, d)) for read in scales)
             factors = robust.compute_norm_factors(wholes, CLIP_FACTOR)
-            return [partial(_read_scaled, *pair) for pair in zip(scales, factors, strict=True)]
+            return [partial(read_scaled, *pair) for pair in zip(scales, factors, strict=True)]
         if self.method not in ("clip", "trust") or len(scales) == 1:
             return list(scales)
         limit = compute_median_of_readers(d, scales)
@@ -217,7 +222,8 @@ def compute_median_of_readers(d: int, vectors: Sequence[SliceReader]) -> Vector:
     )
 
 
-def _read_scaled(read: SliceReader, factor: np.float32, block: slice) -> Vector:
+def read_scaled(read: SliceReader, factor: np.float32, block: slice) -> Vector:
+    """Return a slice of a vector times a factor."""
     return read(block) * factor
 
 

@@ -27,6 +27,7 @@ edges, with quantized messages; `region_drift` extends it to regions.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, ClassVar, override
 
 import numpy as np
@@ -37,6 +38,7 @@ from hierfl.algorithms.aggregation import (
     BallotAggregator,
     SliceReader,
     compute_median_of_readers,
+    read_scaled,
 )
 from hierfl.algorithms.base import (
     Algorithm,
@@ -50,9 +52,10 @@ from hierfl.algorithms.base import (
 )
 from hierfl.algorithms.hier_signsgd import TallyRound
 from hierfl.algorithms.mean import MAX_BALLOT_MAGNITUDE, sum_weighted_reports
+from hierfl.algorithms.outliers import OutlierLimiter
 from hierfl.algorithms.scaled_signs_mean import ScaledSignsMean
 from hierfl.codecs import Codec, Float32, Rounding, Sign
-from hierfl.codecs.scales import ScalesCodec
+from hierfl.codecs.scales import FactoredScales, ScalesCodec
 from hierfl.errors import PayloadError
 from hierfl.numerics import signs, tally
 from hierfl.numerics.accelerator import iter_cache_blocks, move_to_device_of
@@ -275,9 +278,10 @@ class EFLionRound(TallyRound):
         super().__init__(algorithm.layout.d, state)
         self._algorithm = algorithm
         self._cluster_size = len(examples)
+        self._outlier_limiter = OutlierLimiter(examples)
         if algorithm.aggregation.weights_late_ballots:
             self.late_ballot_rule = "weighted"
-        self._scales: dict[int, SliceReader] = {}
+        self._scales: dict[int, FactoredScales] = {}
         self._clipped_scales: dict[int, SliceReader] = {}
         self._median_scales: SliceReader | None = None
         self._ballots: dict[int, np.ndarray] = {}
@@ -392,15 +396,26 @@ class EFLionRound(TallyRound):
         d = self._d
         if device not in self._scales:
             if self._median_scales is None:
-                median = compute_median_of_readers(d, [*self._scales.values()])
+                median = compute_median_of_readers(d, self._shrink_outliers())
                 self._median_scales = median.__getitem__
             return self._median_scales
         if not self._clipped_scales:
-            clipped = self._algorithm.aggregation.clip_scale_readers(d, [*self._scales.values()])
+            clipped = self._algorithm.aggregation.clip_scale_readers(d, self._shrink_outliers())
             if d * len(clipped) <= MAX_EXPANDED_SCALES:
                 clipped = [read(slice(0, d)).__getitem__ for read in clipped]
             self._clipped_scales = dict(zip(self._scales, clipped, strict=True))
         return self._clipped_scales[device]
+
+    def _shrink_outliers(self) -> list[SliceReader]:
+        """Return the scales in the order of `_scales`, with those of outliers at the usual size."""
+        factors = {}
+        if self._algorithm.aggregation.shrinks_outliers:
+            sizes = {device: scales.largest for device, scales in self._scales.items()}
+            factors = self._outlier_limiter.compute_factors(sizes, is_weighted=True)
+        return [
+            partial(read_scaled, scales, factors[device]) if device in factors else scales
+            for device, scales in self._scales.items()
+        ]
 
     def _forget_derived_scales(self) -> None:
         self._clipped_scales.clear()

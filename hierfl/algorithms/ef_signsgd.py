@@ -48,6 +48,7 @@ from hierfl.algorithms.base import (
     count_local_steps,
 )
 from hierfl.algorithms.mean import AveragingAlgorithm, AveragingRound, compute_ballot_shares
+from hierfl.algorithms.outliers import OutlierLimiter
 from hierfl.codecs import FactoredSign, Qsgd, Sign, TopKSign, error_feedback
 from hierfl.errors import ConfigError
 from hierfl.numerics.layout import Layout
@@ -158,6 +159,7 @@ class EFSignRound(AveragingRound):
         super().__init__(algorithm, state)
         self._algorithm = algorithm
         self._examples = examples
+        self._outlier_limiter = OutlierLimiter(examples)
         self._ballots: dict[int, tuple[np.ndarray, Any]] = {}
         if algorithm.aggregation.weights_late_ballots and count_local_steps(algorithm) == 1:
             self.late_ballot_rule = "held"
@@ -177,7 +179,12 @@ class EFSignRound(AveragingRound):
         codec = self._algorithm.ballot_codec
         aggregation = self._algorithm.aggregation
         devices = sorted(self._ballots)
-        scales = aggregation.clip_scales([self._ballots[k][0] for k in devices])
+        sent = {k: self._ballots[k][0] for k in devices}
+        if aggregation.shrinks_outliers:
+            sizes = {k: float(scale.max(initial=0)) for k, scale in sent.items()}
+            for k, factor in self._outlier_limiter.compute_factors(sizes).items():
+                sent[k] = sent[k] * factor
+        scales = aggregation.clip_scales([*sent.values()])
         vectors = {
             k: codec.join(scale, self._ballots[k][1]).__getitem__
             for k, scale in zip(devices, scales, strict=True)

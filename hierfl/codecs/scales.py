@@ -9,6 +9,7 @@ smaller have codes. A vector has one float32 scale.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from functools import cached_property
 from itertools import accumulate, pairwise
 
 import numpy as np
@@ -148,8 +149,9 @@ class FactoredScales:
         self._layout = layout
         self._factors = factors
 
-    def find_largest(self) -> float:
-        """Return the largest scale, which may be too large for a float32."""
+    @cached_property
+    def largest(self) -> float:
+        """The largest scale, which may be too large for a float32."""
         largest = 0.0
         for factor in self._factors:
             if isinstance(factor, tuple):
@@ -265,7 +267,7 @@ class ScalesCodec:
         for rows, place, means_slice in self._matrices:
             means[means_slice] = decode_matrix_means(data[place], rows)
         scales = self._means.factorize(means)
-        if not np.isfinite(means).all() or (largest := scales.find_largest()) > _MAX_SCALE:
+        if not np.isfinite(means).all() or (largest := scales.largest) > _MAX_SCALE:
             raise PayloadError("a scale that is not finite")
         if largest > limit:
             raise PayloadError(f"a ballot with scales above {limit:g}")

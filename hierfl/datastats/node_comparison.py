@@ -14,7 +14,7 @@ from statistics import median_low
 
 import numpy as np
 
-from hierfl.config import Config
+from hierfl.config import CLOUD, Config
 from hierfl.config.yaml_dialect import format_inline_value
 from hierfl.datastats.class_order import describe_own_class_order
 from hierfl.datastats.facts import OTHER_NODES_LABEL, Facts, FeatureMoments
@@ -27,6 +27,7 @@ from hierfl.datastats.mismatches import (
     format_time_step,
     is_converted_range,
     is_stuck,
+    name_numeric_inputs,
     name_numeric_targets,
 )
 from hierfl.datastats.name_matching import ABSENT_COLUMN, match_column_names
@@ -43,11 +44,16 @@ from hierfl.units import join_names
 MAX_COMPARED = 20
 """The number of each group's nodes whose ranges are compared in pairs."""
 
+MAX_INPUT_RATIO = 300
+"""Unstandardized inputs above this multiple of the other nodes' inputs spoil a mean vote."""
+
+MEAN_VOTE_ALGORITHMS = ("ef-muon", "ef-lion", "ef-signsgd", "ef-fedavg")
+
 RESAMPLING_REMEDY = "record or resample all files at one rate"
 
 
 class OtherUnitError(RefusedDataError):
-    """Some `nodes` have the range of the other nodes' tables in another unit."""
+    """The data of some `nodes` are in another unit than those of the other nodes."""
 
     nodes: Sequence[str] = ()
 
@@ -75,7 +81,8 @@ def describe_mismatched_nodes(config: Config, facts: Mapping[str, Facts]) -> lis
             that disagree, the smaller is reported; of equal groups, the later.
 
     Raises:
-        OtherUnitError: if a node's table has the range of another node's table in another unit.
+        OtherUnitError: if a node's table has the range of another node's table in another unit,
+            or if its inputs are so large that they would spoil a mean vote.
     """
     if len(facts) < 2 or not any(summary.profile for summary in facts.values()):
         return []
@@ -95,6 +102,7 @@ def describe_mismatched_nodes(config: Config, facts: Mapping[str, Facts]) -> lis
     }
     for column, column_ranges in by_column.items():
         _check_unit(config, column, column_ranges, facts, column in targets)
+    _check_input_sizes(config, ranges, facts)
     warnings = (
         _describe_time_steps(facts),
         swap_warning,
@@ -257,6 +265,51 @@ def _check_unit(
                 )
                 error.nodes = group
                 raise error
+
+
+def _check_input_sizes(
+    config: Config, ranges: Mapping[str, ColumnRanges], facts: Mapping[str, Facts]
+) -> None:
+    """Raise OtherUnitError for huge inputs whose ballots `algorithms.outliers` cannot bound."""
+    algorithm = config.algorithm
+    is_plain_mean = algorithm.options.get("aggregation", "auto") == "auto" and not algorithm.clip
+    if algorithm.name not in MEAN_VOTE_ALGORITHMS or not is_plain_mean or config.admits_strangers:
+        return
+    inputs = {
+        node: [
+            found[column]
+            for column in name_numeric_inputs(facts[node]).values()
+            if column in found and not found[column].has_few_values
+            if not _has_real_values(config, column)
+        ]
+        for node, found in ranges.items()
+        if node != CLOUD and facts[node].inputs is None  # with moments, inputs are standardized
+    }
+    levels = [max(found.max_level for found in columns) for columns in inputs.values() if columns]
+    if not levels or not (usual := median_low(levels)):
+        return
+    # The lowest level, since an edge's ranges also cover its devices with ordinary inputs.
+    odd = {
+        node
+        for node, columns in inputs.items()
+        if node != OTHER_NODES_LABEL
+        if any(found.min_level > MAX_INPUT_RATIO * usual for found in columns)
+    }
+    # An edge can compare a device only with its other devices. And a step of `ef-signsgd` grows
+    # with the ballots, so that even those below the edge's limit undo the training.
+    if algorithm.name != "ef-signsgd":
+        for devices in config.tree.clusters.values():
+            if not odd.issuperset(devices):
+                odd.difference_update(devices)
+    if odd:
+        error = OtherUnitError(
+            f"the inputs of {join_names(sorted(odd), MAX_NAMED)} are over {MAX_INPUT_RATIO} times "
+            f"as large as those of the other nodes, which would spoil the mean of {algorithm.name}",
+            "Convert the data to one unit, or set data.standardize: device.\n"
+            "If the inputs really differ so, set algorithm.options.aggregation: mean.",
+        )
+        error.nodes = sorted(odd)
+        raise error
 
 
 def _has_real_values(config: Config, column: str) -> bool:

@@ -1,0 +1,113 @@
+"""A device with far too large inputs does not spoil the mean vote, and honest ones are not cut."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from sklearn.datasets import load_digits
+
+import hierfl
+from hierfl.algorithms import BUILT_IN_ALGORITHMS
+from hierfl.algorithms.base import Settings, Step
+from hierfl.datastats.node_comparison import OtherUnitError
+from hierfl.learning.training.dry_run import perform_dry_run
+from tests.federation.toy import LAYOUT
+from tests.support.suite.expected_warnings import allow_warnings
+
+NAMES = ("ef-muon", "ef-lion", "ef-signsgd", "ef-fedavg")
+AT = Step(1, "east", 1, 1, np.float32(1))
+
+
+def combine(name, gradients, examples=None, aggregation="auto", ballot_weights=None):
+    """Return the edge's mean of the devices' first ballots, for gradients of equal coordinates."""
+    examples = examples or [10] * len(gradients)
+    settings = Settings(momentum=0, options={"aggregation": aggregation})
+    algorithm = BUILT_IN_ALGORITHMS[name](LAYOUT, settings)
+    edge_round = algorithm.edge_round(algorithm.edge_state(), examples)
+    for device, value in enumerate(gradients):
+        at = replace(AT, weight=len(examples) * examples[device] / sum(examples))
+        gradient = np.full(LAYOUT.d, value, np.float32)
+        edge_round.add(device, algorithm.ballot(algorithm.device_state(), gradient, at))
+    return edge_round.combine(replace(AT, ballot_weights=ballot_weights or {}))
+
+
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("factor", [1e3, 1e6])
+def test_an_outlier_counts_as_a_device_of_the_usual_size(name, factor):
+    np.testing.assert_allclose(combine(name, [1, -factor, 1, 1]), 0.5, atol=0.02)
+    np.testing.assert_allclose(combine(name, [1, -factor]), 0, atol=0.03)
+    late = combine(name, [1, -factor, 1, 1], ballot_weights={0: 1, 1: 2, 2: 1, 3: 1})
+    np.testing.assert_allclose(late, 0.25, atol=0.03)
+    assert combine(name, [1, -factor, 1, 1], aggregation="mean").max() < -factor / 5
+
+
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize(
+    ("gradients", "examples"),
+    [
+        ([1e-9, 8, 0, 1e-7], None),
+        ([1e5, 4e6, 2e5], None),
+        ([1] * 300 + [-300], None),
+        ([1, 1, 1], [1, 5000, 1]),
+        ([1, -2000, 1], [1000, 1, 1000]),
+        ([1e6], None),
+    ],
+    ids=["others fitted", "all unscaled", "one against many", "many samples", "few", "alone"],
+)
+def test_honest_devices_keep_the_bits_of_the_plain_mean(name, gradients, examples):
+    plain = combine(name, gradients, examples, "mean")
+    assert combine(name, gradients, examples).tobytes() == plain.tobytes()
+
+
+def load(partition_id, num_partitions, factor):
+    pixels, classes = load_digits(return_X_y=True)
+    inputs = torch.tensor(pixels / 16).float()
+    targets = torch.tensor(classes)
+    own = slice(partition_id, 1400, num_partitions)
+    scaled = inputs[own] * (factor if partition_id == 1 else 1)
+    return (scaled, targets[own]), (inputs[1400:], targets[1400:])
+
+
+def make_topology(factor, clusters, standardize=None, **algorithm):
+    return hierfl.Topology(
+        model="mlp",
+        data={
+            "dataset": {"name": f"{__name__}:load", "options": {"factor": factor}},
+            "partition": {"kind": "own"},
+            "standardize": standardize,
+        },
+        algorithm={"name": "ef-muon", "lr": 0.004, "rounds": 12, "edge_steps": 10, **algorithm},
+        edges=[{"name": f"edge{i}", "devices": [*names]} for i, names in enumerate(clusters)],
+    )
+
+
+def train(folder, *args, **keys):
+    return hierfl.run(make_topology(*args, **keys), out=folder, runtime="memory", progress=False)
+
+
+@pytest.mark.medium
+@allow_warnings("times larger")
+def test_the_model_is_about_as_accurate_as_without_the_fault(tmp_path):
+    healthy = train(tmp_path / "healthy", 1, ["abcd"]).summary["accuracy"]
+    for factor in (1e4, 1e6):
+        assert train(tmp_path / str(factor), factor, ["abcd"]).summary["accuracy"] > healthy - 0.04
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("clusters", "name"), [(["a", "b", "cd"], "ef-muon"), (["abc"], "ef-signsgd")]
+)
+def test_a_device_that_no_edge_can_bound_is_refused(clusters, name, tmp_path):
+    with pytest.raises(OtherUnitError, match="the inputs of b are over 300 times"):
+        perform_dry_run(make_topology(1e3, clusters, name=name).config)
+    with pytest.raises(OtherUnitError, match="the inputs of b are over 300 times"):
+        train(tmp_path, 1e3, clusters, name=name)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("keys", [{"standardize": "device"}, {"options": {"aggregation": "mean"}}])
+def test_the_remedies_are_accepted(keys):
+    assert perform_dry_run(make_topology(1e6, ["a", "b", "cd"], **keys).config).trainer
