@@ -45,6 +45,7 @@ from hierfl.learning.runtime.user_code import (
 )
 from hierfl.learning.training.attacks import ATTACK_TRAINERS
 from hierfl.learning.training.conversion_notes import describe_activation
+from hierfl.learning.training.gradient_masks import check_gradient_masks
 from hierfl.learning.training.model_trial import (
     choose_classes,
     find_missed_activation,
@@ -414,6 +415,7 @@ def _check_trainer(config: Config, name: str, trainer: DeviceTrainer) -> None:
         clusters = config.tree.clusters.values()
         trainer.checks_last_model = any(name in devices[:1] for devices in clusters)
     trainer.check_gradient(name)
+    check_gradient_masks(config, trainer.task, trainer.model)
     # An edge only skips a device that fails in a secure sum, so its metrics are refused now.
     may_be_masked = config.is_masked and config.devices_evaluate and config.evaluate.at is None
     at = "devices" if config.adapt or config.personal or may_be_masked else config.evaluate.at

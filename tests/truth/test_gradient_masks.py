@@ -1,0 +1,108 @@
+"""Masked gradients are refused where their weights would move, and pruning keeps them at 0."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+from torch.nn.utils import prune
+
+import hierfl
+from hierfl.errors import ConfigError
+from hierfl.learning.training.dry_run import perform_dry_run
+
+KEPT = torch.rand(16, 64, generator=torch.Generator().manual_seed(1)) < 0.3
+LOGGED = []
+
+
+def mask_in_place(weight):
+    weight.grad *= KEPT
+
+
+def log_norm(gradient):
+    LOGGED.append(gradient.norm().item())
+
+
+def freeze(layer):
+    layer.weight.register_hook(lambda gradient: gradient * KEPT)
+    layer.weight.requires_grad_(False)
+
+
+def hook(function):
+    return lambda layer: layer.weight.register_hook(function)
+
+
+MASKS = {
+    "entries": hook(lambda gradient: gradient * KEPT),
+    "rows": hook(lambda gradient: gradient * KEPT[:, :1]),
+    "accumulated": lambda layer: layer.weight.register_post_accumulate_grad_hook(mask_in_place),
+}
+HARMLESS = {
+    "clip": hook(lambda gradient: gradient.clamp(-0.01, 0.01)),
+    "scale": hook(lambda gradient: gradient * 1e-3),
+    "log": hook(log_norm),
+    "dropout": hook(lambda gradient: nn.functional.dropout(gradient, 0.9)),
+    "largest": hook(lambda gradient: gradient * (gradient.abs() > gradient.abs().median())),
+    "frozen": freeze,
+    "pruned": lambda layer: prune.custom_from_mask(layer, "weight", KEPT),
+}
+
+
+def build(change):
+    model = nn.Sequential(nn.Flatten(), nn.Linear(64, 16), nn.ReLU(), nn.Linear(16, 10))
+    (MASKS | HARMLESS)[change](model[1])
+    return model
+
+
+def make_topology(change, name="ef-muon", lr=0.01):
+    return hierfl.Topology(
+        model={f"{__name__}:build": {"change": change}},
+        data={"dataset": "digits"},
+        algorithm={"name": name, "lr": lr, "rounds": 4},
+        edges=[{"name": "east", "devices": 2}],
+    )
+
+
+def train(folder, *args):
+    return hierfl.run(make_topology(*args), out=folder, runtime="memory", progress=False)
+
+
+@pytest.mark.parametrize("change", MASKS)
+@pytest.mark.parametrize("name", ["ef-muon", "ef-lion", "ef-signsgd", "ef-fedavg"])
+def test_validate_refuses_a_mask(change, name):
+    with pytest.raises(ConfigError, match=r"weights of 1\.weight to 0") as caught:
+        perform_dry_run(make_topology(change, name).config)
+    assert "torch.nn.utils.prune" in caught.value.hint
+
+
+def test_a_run_refuses_a_mask_before_it_trains(tmp_path):
+    with pytest.raises(ConfigError, match=f"{(~KEPT).sum()} weights"):
+        train(tmp_path, "entries")
+    assert not (tmp_path / "model.safetensors").exists()
+
+
+@pytest.mark.parametrize("change", HARMLESS)
+def test_other_hooks_are_accepted_and_leave_the_flat_gradient_bound(change):
+    model = perform_dry_run(make_topology(change).config).model
+    model.zero_gradient()
+    sum(p.sum() for p in model.module.parameters() if p.requires_grad).backward()
+    assert model.gradient.any() and model.layout.views(model.gradient)["3.bias"].all()
+    first = next(p for p in model.module.parameters() if p.requires_grad)
+    assert first.grad.data_ptr() == model.gradient.ctypes.data
+
+
+def test_pruned_weights_are_0_in_the_loaded_model(tmp_path):
+    run = train(tmp_path, "pruned")
+    assert run.summary["accuracy"] > 0.85
+    module = hierfl.load_model(tmp_path).model()
+    module(torch.zeros(1, 1, 8, 8))  # a pruned layer computes its weights in each pass
+    assert torch.equal(module[1].weight != 0, KEPT)
+
+
+def test_full_precision_leaves_masked_weights_as_they_were(tmp_path):
+    weights = perform_dry_run(make_topology("entries", "hier-sgd").config).model.module[1].weight
+    train(tmp_path, "entries", "hier-sgd", 0.5)
+    trained = load_file(tmp_path / "model.safetensors")["1.weight"]
+    assert torch.equal(trained[~KEPT], weights[~KEPT])
+    assert not torch.equal(trained, weights)
