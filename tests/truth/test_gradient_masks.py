@@ -73,7 +73,7 @@ def train(folder, *args):
 def test_validate_refuses_a_mask(change, name):
     with pytest.raises(ConfigError, match=r"weights of 1\.weight to 0") as caught:
         perform_dry_run(make_topology(change, name).config)
-    assert "torch.nn.utils.prune" in caught.value.hint
+    assert "torch.nn.utils.prune" in str(caught.value)
 
 
 def test_a_run_refuses_a_mask_before_it_trains(tmp_path):

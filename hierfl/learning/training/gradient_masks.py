@@ -44,10 +44,9 @@ def check_gradient_masks(config: Config, task: Task, model: FlatModel) -> None:
             raise ConfigError(
                 "model",
                 f"a hook sets the gradient of {count} weights of {name} to 0, but {algorithm} "
-                "would move these weights anyway",
-                "Remove the hook, and mask the weights with torch.nn.utils.prune, as in\n"
-                'prune.custom_from_mask(layer, "weight", mask). To keep weights at other values\n'
-                "than 0, put them into a frozen parameter of their own.",
+                "would move these weights anyway; mask them with torch.nn.utils.prune instead",
+                'Replace the hook by prune.custom_from_mask(layer, "weight", mask). To keep\n'
+                "weights at other values than 0, put them into a frozen parameter of their own.",
             )
 
 
