@@ -6,7 +6,8 @@ With the gradient g of the n-th step, the weights move by minus
     adam:   lr m / (1 - b1^n) / (sqrt(v / (1 - b2^n)) + epsilon),   v <- b2 v + (1 - b2) g^2
 
 Adam follows Kingma and Ba 2015 (arXiv 1412.6980). A device keeps m, v and n until it misses a
-round.
+round. After that, SGD divides m by 1 - b1^n as Adam does, or a rarely sampled device would take
+only the short first steps of a new momentum. The run's first momentum is that of PyTorch's SGD.
 """
 
 from __future__ import annotations
@@ -35,6 +36,9 @@ ADAM_LR = 0.003
 
 ADAM_EPSILON = np.float32(1e-8)
 
+MOMENTUM_BIAS = "momentum_bias"
+"""The name of b1^n in the state of SGD, float32[1]; it is 0 until the device misses a round."""
+
 
 @dataclass(frozen=True)
 class LocalSGD:
@@ -43,12 +47,15 @@ class LocalSGD:
     beta: float
 
     def make_state(self, d: int) -> State:
-        """Return a zero momentum, float32[d]."""
-        return {"momentum": np.zeros(d, np.float32)}
+        """Return a zero momentum, float32[d], and its `MOMENTUM_BIAS`."""
+        return {"momentum": np.zeros(d, np.float32), MOMENTUM_BIAS: np.zeros(1, np.float32)}
 
     def compute_step(self, state: State, gradient: np.ndarray, lr: np.float32) -> np.ndarray:
         """Update the state, and return what is subtracted from the weights, float32[d]."""
         update_momentum(state["momentum"], gradient, self.beta)
+        if corrects_momentum_bias(state):
+            state[MOMENTUM_BIAS] *= np.float32(self.beta)
+            lr = np.float32(lr / (1 - float(state[MOMENTUM_BIAS][0])))
         return lr * state["momentum"]
 
 
@@ -98,7 +105,12 @@ class _AmbiguousOptimizer(LocalSGD):
 def restart_local_optimizer(optimizer: LocalSGD | LocalAdam, state: State) -> None:
     """Make an optimizer's part of a device's state new, in place."""
     for name in optimizer.make_state(0).keys() & state.keys():
-        state[name][:] = 0
+        state[name][:] = 1 if name == MOMENTUM_BIAS else 0
+
+
+def corrects_momentum_bias(state: State) -> bool:
+    """Return whether a device's steps of SGD have their full size although its momentum is new."""
+    return MOMENTUM_BIAS in state and float(state[MOMENTUM_BIAS][0]) > 0  # subclasses may lack it
 
 
 def uses_local_adam(algorithm_type: type[Algorithm], given: Mapping[str, Any]) -> bool:

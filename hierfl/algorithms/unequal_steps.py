@@ -13,20 +13,24 @@ they move at the rate lr, which is the one known to be stable, and the ballot is
 
 from __future__ import annotations
 
-from hierfl.algorithms.base import Algorithm, LocalSteps
+from hierfl.algorithms.base import Algorithm, LocalSteps, State
+from hierfl.algorithms.local_optimizers import corrects_momentum_bias
 
 
-def compute_step_factor(algorithm: Algorithm, steps: int, earlier_ballots: int) -> float:
+def compute_step_factor(
+    algorithm: Algorithm, steps: int, earlier_ballots: int, state: State | None = None
+) -> float:
     """Return the factor f of a device's next ballot; it is exactly 1 for the mean number of steps.
 
     Args:
         algorithm: the algorithm, whose `local_steps` is the mean.
         steps: the device's number of local steps.
         earlier_ballots: the device's ballots since its optimizer was new.
+        state: the device's state, which tells whether a new momentum shortens its steps.
     """
     if not isinstance(algorithm, LocalSteps):
         return 1.0
-    momentum = algorithm.local_momentum
+    momentum = 0.0 if state and corrects_momentum_bias(state) else algorithm.local_momentum
     usual = _sum_gradient_weights(algorithm.local_steps, earlier_ballots, momentum)
     return usual / _sum_gradient_weights(steps, earlier_ballots, momentum)
 

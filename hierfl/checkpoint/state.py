@@ -22,7 +22,7 @@ from hierfl.migrate.checkpoints import (
 )
 from hierfl.version import __version__
 
-_FORMAT_VERSION = 4
+_FORMAT_VERSION = 5
 _MAGIC = b"hierfl checkpoint %d\n" % _FORMAT_VERSION
 _MAGIC_PATTERN = re.compile(rb"hierfl checkpoint ([1-9][0-9]*)\n?")
 _CHECKSUM_BYTES = 4

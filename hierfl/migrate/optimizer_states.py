@@ -2,7 +2,8 @@
 
 Up to checkpoint format 3, other rules decided whether a user's algorithm that declares the option
 `local_optimizer` gets the built-in Adam or SGD. Without the state of today's optimizer, the device
-would lose its whole checkpoint, with its personal parameters.
+would lose its whole checkpoint, with its personal parameters. Up to format 4, the state of SGD had
+no bias of its momentum.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ _STATE_PREFIXES = ("state.", "personal.device.")
 """The prefixes of the names of a device's state, for shared and for personal parameters."""
 
 _ADAM_PARTS = ("first", "second", "steps")
+
+_ALGORITHMS_WITH_LOCAL_SGD = ("hier-fedavg", "ef-fedavg")
 
 
 def migrate_optimizer_states(
@@ -32,7 +35,8 @@ def migrate_optimizer_states(
         stored_format: the checkpoint's format.
     """
     migrated = dict(arrays)
-    is_users_algorithm = ":" in str(settings.get("algorithm.name"))
+    algorithm = str(settings.get("algorithm.name"))
+    is_users_algorithm = ":" in algorithm
     if stored_format < 4 and is_users_algorithm:
         for prefix in _STATE_PREFIXES:
             if all(prefix + part in arrays for part in _ADAM_PARTS):
@@ -41,4 +45,8 @@ def migrate_optimizer_states(
                 migrated.setdefault(f"{prefix}first", np.zeros_like(momentum))
                 migrated.setdefault(f"{prefix}second", np.zeros_like(momentum))
                 migrated.setdefault(f"{prefix}steps", np.zeros(1, np.int64))
+    if stored_format < 5 and (is_users_algorithm or algorithm in _ALGORITHMS_WITH_LOCAL_SGD):
+        for prefix in _STATE_PREFIXES:
+            if f"{prefix}momentum" in migrated:  # it goes on uncorrected until it is restarted
+                migrated.setdefault(f"{prefix}momentum_bias", np.zeros(1, np.float32))
     return migrated

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from hierfl.algorithms.base import Abstention
+from hierfl.algorithms.base import Abstention, Settings, Step
+from hierfl.algorithms.ef_fedavg import EFFedAvg
 from hierfl.algorithms.hier_fedavg import HierFedAvg
 from hierfl.errors import HierflError
 from tests.federation.exact_gradients import (
@@ -19,7 +20,7 @@ from tests.federation.exact_gradients import (
     make_exact_toy,
     train,
 )
-from tests.federation.toy import MASKED
+from tests.federation.toy import LAYOUT, MASKED
 from tests.federation.weight_changes import BIAS, MATRIX, RATES, START
 
 FEDAVG = ["algorithm.name=hier-fedavg", "algorithm.options.local_steps=5"]
@@ -112,16 +113,37 @@ def test_compressed_ballots_have_the_decay(sets, expected):
     assert found.mean() == pytest.approx(expected, abs=LR)
 
 
-@pytest.mark.parametrize(
-    ("sets", "make_optimizer", "steps"),
-    [
-        (FEDAVG, make_sgd, 5),
-        ([*FEDAVG, ADAM], make_adamw, 5),
-    ],
-)
-def test_a_device_that_has_missed_a_round_has_a_new_optimizer(sets, make_optimizer, steps):
-    found = train([*sets, *IN_TURNS]).strategy.base
-    np.testing.assert_allclose(found, train_in_pytorch(make_optimizer, TURNS, steps), atol=1e-5)
+def test_a_device_that_has_missed_a_round_has_a_new_adam():
+    found = train([*FEDAVG, ADAM, *IN_TURNS]).strategy.base
+    np.testing.assert_allclose(found, train_in_pytorch(make_adamw, TURNS), atol=1e-5)
+
+
+def test_a_returning_device_steps_along_the_weighted_mean_of_its_new_gradients():
+    weights = START.astype(np.float64)
+    gradients = []
+    for number, (name,) in enumerate(TURNS):
+        is_first_momentum = number < 2  # the first device begins the run, and stays for a round
+        if not is_first_momentum:
+            gradients = []
+        for _ in range(2 * 5):
+            gradients.insert(0, weights - TARGETS[name])
+            shares = 0.1 * 0.9 ** np.arange(len(gradients))
+            weights = weights - LR * shares @ gradients / (1 if is_first_momentum else shares.sum())
+    np.testing.assert_allclose(train([*FEDAVG, *IN_TURNS]).strategy.base, weights, atol=1e-5)
+
+
+@pytest.mark.parametrize("algorithm_type", [HierFedAvg, EFFedAvg])
+@pytest.mark.parametrize("momentum", [0, 0.9, 0.99])
+def test_steps_after_a_restart_are_as_long_as_those_of_plain_sgd(algorithm_type, momentum):
+    algorithm = algorithm_type(LAYOUT, Settings(momentum=momentum))
+    state = algorithm.device_state()
+    state["momentum"][:] = 7
+    algorithm.restart_optimizer(state)
+    weights = np.zeros(LAYOUT.d, np.float32)
+    at = Step(0, "east-0", 5, 1, np.float32(0.1))
+    for _ in range(5):
+        algorithm.local_step(state, weights, np.ones_like(weights), at)
+    np.testing.assert_allclose(weights, -0.5, rtol=1e-4)
 
 
 class SilentInRound2(HierFedAvg):

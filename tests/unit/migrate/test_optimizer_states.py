@@ -46,7 +46,18 @@ def test_a_checkpoint_of_sgd_opens_for_adam() -> None:
 def test_personal_parameters_get_a_momentum_unless_they_have_one() -> None:
     assert migrate_optimizer_states(PERSONAL, OWN, 3)["personal.device.momentum"] == 1
     with_momentum = PERSONAL | {"personal.device.momentum": 4}
-    assert migrate_optimizer_states(with_momentum, OWN, 3) == with_momentum
+    assert migrate_optimizer_states(with_momentum, OWN, 3).items() >= with_momentum.items()
+
+
+@pytest.mark.parametrize("name", ["hier-fedavg", "ef-fedavg", "mine:Declaring"])
+def test_a_momentum_of_format_4_goes_on_without_a_bias(name: str) -> None:
+    algorithm = EFFedAvg(LAYOUT, Settings())
+    stored = {"residual": np.float32([1, 2]), "momentum": np.float32([3, -1])}
+    checkpoint = Checkpoint("run", 1, prefix_state_arrays(stored), {}, {"algorithm.name": name})
+    _, *parts = serialize_checkpoint(checkpoint)
+    opened = read_checkpoint(io.BytesIO(b"".join([b"hierfl checkpoint 4\n", *parts])))
+    state = opened.get_algorithm_state(algorithm.device_state())
+    assert state["momentum"].tolist() == [3, -1] and state["momentum_bias"].tolist() == [0]
 
 
 @pytest.mark.parametrize(("name", "stored_format"), [("ef-fedavg", 3), ("mine:Declaring", 4)])

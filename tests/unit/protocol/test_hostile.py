@@ -221,11 +221,11 @@ def test_mutated_checkpoints_are_parsed_or_refused(mutator: Mutator, tmp_path: P
 def _has_other_format(data: bytes) -> bool:
     """Such a file stops its node: it must not be taken for damaged, and be replaced."""
     number = re.fullmatch(rb"hierfl checkpoint ([1-9]\d*)\n?", data[:20])
-    return number is not None and int(number[1]) not in (3, 4)
+    return number is not None and int(number[1]) not in (3, 4, 5)
 
 
 def _body(data: bytes) -> bytes:
-    return data[len(b"hierfl checkpoint 4\n") + 4 :]
+    return data[len(b"hierfl checkpoint 5\n") + 4 :]
 
 
 # -- a device under a hostile edge ---------------------------------------------------------------

@@ -205,7 +205,7 @@ def test_a_run_of_another_release_is_refused_by_its_name(tmp_path: Path) -> None
         go_on(tmp_path, accept_loss=True)
     made = io.BytesIO()
     made.writelines(serialize_checkpoint(Checkpoint("run", 4, {}, {})))
-    state.write_bytes(made.getvalue().replace(b"checkpoint 4", b"checkpoint 5"))
+    state.write_bytes(made.getvalue().replace(b"checkpoint 5", b"checkpoint 6"))
     with pytest.raises(ConfigError, match=rf"was written by hierfl {__version__}, and") as caught:
         go_on(tmp_path)
     assert caught.value.hint == f"Install hierfl {__version__} to resume the run."
