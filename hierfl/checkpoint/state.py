@@ -16,6 +16,7 @@ from hierfl.checkpoint import safetensors_format
 from hierfl.checkpoint.safetensors_format import RawTensor
 from hierfl.errors import CheckpointError, IncompatibleReleaseError
 from hierfl.migrate.checkpoints import (
+    checksum_covers_format,
     migrate_checkpoint_arrays,
     migrate_checkpoint_header,
     refuse_unreleased_format,
@@ -194,7 +195,7 @@ def serialize_checkpoint(checkpoint: Checkpoint) -> list[bytes | memoryview]:
     except KeyError as error:
         raise CheckpointError(f"an array has the dtype {error.args[0]}") from None
     body = [len(head).to_bytes(8, "little"), head, *arrays]
-    checksum = 0
+    checksum = zlib.crc32(_MAGIC)  # so that no damage makes it a file of an earlier format
     for part in body:
         checksum = zlib.crc32(part, checksum)
     return [_MAGIC, checksum.to_bytes(_CHECKSUM_BYTES, "little"), *body]
@@ -225,7 +226,7 @@ def read_checkpoint(file: BinaryIO, arrays: Container[str] | None = None) -> Che
     refuse_unreleased_format(stored_format, str(getattr(file, "name", "")))
     if stored_format > _FORMAT_VERSION:
         raise _make_later_release_error(file)
-    checksum = 0
+    checksum = zlib.crc32(magic[0]) if checksum_covers_format(stored_format) else 0
     while block := file.read(_READ_BLOCK_BYTES):
         checksum = zlib.crc32(block, checksum)
     if checksum.to_bytes(_CHECKSUM_BYTES, "little") != expected:

@@ -101,3 +101,8 @@ def _rename_key(key: str) -> str:
         if f"{key}.".startswith(f"{former_key}."):
             return present_key + key.removeprefix(former_key)
     return key
+
+
+def checksum_covers_format(stored_format: int) -> bool:
+    """Return whether a checkpoint's checksum includes its first line; up to format 4 it did not."""
+    return stored_format >= 5

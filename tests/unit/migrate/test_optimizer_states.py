@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import zlib
 
 import numpy as np
 import pytest
@@ -27,12 +28,18 @@ class Declaring(EFFedAvg):
     option_defaults = {"local_optimizer": "own"}  # noqa: RUF012
 
 
+def open_as_format(checkpoint, number):
+    _, _, *parts = serialize_checkpoint(checkpoint)
+    body = b"".join(parts)
+    checksum = zlib.crc32(body).to_bytes(4, "little")
+    return read_checkpoint(io.BytesIO(b"hierfl checkpoint %d\n" % number + checksum + body))
+
+
 def test_a_checkpoint_of_adam_opens_for_both_optimizers() -> None:
     with_adam = EFFedAvg(LAYOUT, Settings(options={"local_optimizer": "adam"}))
     stored = with_adam.device_state() | {"first": np.float32([3, -1])}
     checkpoint = Checkpoint("run", 1, prefix_state_arrays(stored), {}, OWN)
-    _, *parts = serialize_checkpoint(checkpoint)
-    opened = read_checkpoint(io.BytesIO(b"".join([b"hierfl checkpoint 3\n", *parts])))
+    opened = open_as_format(checkpoint, 3)
     state = opened.get_algorithm_state(Declaring(LAYOUT, Settings()).device_state())
     assert state["momentum"].tolist() == [3, -1]
     assert opened.get_algorithm_state(with_adam.device_state())["first"].tolist() == [3, -1]
@@ -54,8 +61,7 @@ def test_a_momentum_of_format_4_goes_on_without_a_bias(name: str) -> None:
     algorithm = EFFedAvg(LAYOUT, Settings())
     stored = {"residual": np.float32([1, 2]), "momentum": np.float32([3, -1])}
     checkpoint = Checkpoint("run", 1, prefix_state_arrays(stored), {}, {"algorithm.name": name})
-    _, *parts = serialize_checkpoint(checkpoint)
-    opened = read_checkpoint(io.BytesIO(b"".join([b"hierfl checkpoint 4\n", *parts])))
+    opened = open_as_format(checkpoint, 4)
     state = opened.get_algorithm_state(algorithm.device_state())
     assert state["momentum"].tolist() == [3, -1] and state["momentum_bias"].tolist() == [0]
 
