@@ -389,7 +389,7 @@ class ModelReplica(BaseReplica):
         model = self._model
         losses = []
         rng = self._prefetch_rngs.pop((at.round, at.step), None) or at.draw("minibatch")
-        factor = compute_step_factor(self._algorithm, steps, self._history.ballots)
+        factor = compute_step_factor(self._algorithm, steps, self._history.ballots, self.state)
         scaled = at
         if factor != 1:
             scaled = replace(at, lr=np.float32(at.lr * factor), step_factor=factor)

@@ -18,7 +18,7 @@ from hierfl.algorithms.local_optimizers import corrects_momentum_bias
 
 
 def compute_step_factor(
-    algorithm: Algorithm, steps: int, earlier_ballots: int, state: State | None = None
+    algorithm: Algorithm, steps: int, earlier_ballots: int, state: State
 ) -> float:
     """Return the factor f of a device's next ballot; it is exactly 1 for the mean number of steps.
 
@@ -30,7 +30,7 @@ def compute_step_factor(
     """
     if not isinstance(algorithm, LocalSteps):
         return 1.0
-    momentum = 0.0 if state and corrects_momentum_bias(state) else algorithm.local_momentum
+    momentum = 0.0 if corrects_momentum_bias(state) else algorithm.local_momentum
     usual = _sum_gradient_weights(algorithm.local_steps, earlier_ballots, momentum)
     return usual / _sum_gradient_weights(steps, earlier_ballots, momentum)
 
