@@ -68,6 +68,7 @@ nav:
       - Python API: reference/api.md
       - Results: reference/results.md
       - Algorithms and codecs: reference/algorithm-details.md
+      - The learning rate: reference/learning-rate.md
       - Evaluation: reference/evaluation.md
       - Recovery: reference/recovery.md
       - Privacy: reference/privacy.md

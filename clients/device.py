@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, override
 
@@ -42,8 +42,10 @@ from hierfl.clients.trainer import GradientTrainer
 from hierfl.config import Config
 from hierfl.errors import CheckpointError, PayloadError
 from hierfl.link import link_pb2 as pb
+from hierfl.planning.batch_statistics import count_batch_statistics_rounds
 from hierfl.planning.plan import RunPlan
 from hierfl.protocol.adaptation_sums import AdaptationSums
+from hierfl.protocol.best_steps import encode_best_step
 from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.protocol.messages import (
     AdaptRequest,
@@ -117,12 +119,18 @@ class TrainingDevice(RoundFollower):
             at = replace(at, first_step=progress.first_step if goes_on else step)
         if self._has_named_steps:
             progress.answered_steps.append(step)
-        ballot = self.replica.compute_ballot(at, self._may_be_last_ballot(step))
+        with self._choose_statistics():
+            ballot = self.replica.compute_ballot(at, self._may_be_last_ballot(step))
         if self._counts_late_ballots and not ballot.abstains:
             progress.first_step = at.first_step
         if step == self._max_steps:
             self._wait_for_checkpoint()
         return ballot
+
+    def _choose_statistics(self) -> AbstractContextManager[None]:
+        """Return a block in which BatchNorm has the statistics that suit the present round."""
+        is_fixed = self.start.round > self._rounds_with_batch_statistics
+        return self.replica.use_common_statistics(self.start) if is_fixed else nullcontext()
 
     def _may_be_last_ballot(self, step: int) -> bool:
         """Return whether the ballot of a step carries the model's buffers, as a last one must.
@@ -210,6 +218,7 @@ class TrainingDevice(RoundFollower):
         self._counts_late_ballots = config.quorum.counts_late_ballots
         self._max_steps = config.algorithm.most_steps
         self._has_named_steps = are_steps_named(config)
+        self._rounds_with_batch_statistics = count_batch_statistics_rounds(config, self.edge)
         self._recovery = DeviceRecovery(
             self.replica, self.location, self._max_steps, self._has_named_steps
         )
@@ -339,7 +348,7 @@ class TrainingDevice(RoundFollower):
         return True
 
     @override
-    def _continue_finished_run(self, start: Step, base: Base) -> None:
+    def _begin_with_rate(self, start: Step, base: Base) -> None:
         if base.change and base.model:
             self.replica.apply_base(replace(base, change=b""), start)
         self._begin_round(start, replace(self.round_state, rests=base.rests, contribution=None))
@@ -371,10 +380,12 @@ class TrainingDevice(RoundFollower):
         replica = self.replica
         if round_state.contribution is None:  # a gradient, for algorithms that correct drift
             idle = round_state.rests or self.start.round > self._total_rounds
-            round_state.contribution = (
-                b"" if idle else replica.compute_opening_contribution(self.start)
-            )
+            with self._choose_statistics():
+                round_state.contribution = (
+                    b"" if idle else replica.compute_opening_contribution(self.start)
+                )
         evaluated = self._evaluate_base() if evaluate and not self.config.is_masked else b""
+        best_step = None if self.config.is_masked else self._measure_best_step()
         return BaseAck(
             replica.hash,
             self._examples,
@@ -383,7 +394,19 @@ class TrainingDevice(RoundFollower):
             privacy=[] if self._ledger is None else encode_history(self._ledger.history),
             warnings=[*self._check_model_state(), *self._slow_evaluation.list_notes()],
             reset_round=self._recovery.reset_round,
+            best_steps=[best_step] if best_step else [],
         )
+
+    def _measure_best_step(self) -> float | None:
+        """Return the size of the best first step, if the last base has asked for it."""
+        round_state = self.round_state
+        # The trial has no noise, so no parent can ask a device with a privacy budget for it.
+        if not self._measures_step or round_state.rests or self.config.is_noisy:
+            return None
+        if round_state.best_step is None:
+            at = replace(self.start, lr=np.float32(self.config.algorithm.lr))
+            round_state.best_step = self.replica.measure_best_step(at)
+        return round_state.best_step
 
     def _check_model_state(self) -> list[str]:
         """Log new warnings about the user's model, and return all that the parent may learn."""
@@ -415,6 +438,9 @@ class TrainingDevice(RoundFollower):
         """Return what the device adds to a secure sum, one of `SUM_TOPICS`; it may be nothing."""
         if topic == "adaptation":
             return self.adaptation_sums.to_arrays()
+        if topic == "best step":
+            best_step = self._measure_best_step()
+            return encode_best_step(best_step) if best_step else {}
         evaluated = self._evaluate_base()
         return EvaluationSums.from_bytes(evaluated).to_arrays() if evaluated else {}
 

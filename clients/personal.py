@@ -34,6 +34,9 @@ class PersonalBuffers:
     Args:
         model: the model.
         patterns: the patterns of `personal`.
+
+    Attributes:
+        names: the names of the personal buffers.
     """
 
     def __init__(self, model: GradientModel, patterns: Sequence[str]) -> None:
@@ -41,9 +44,12 @@ class PersonalBuffers:
         layers -= {*map(_get_layer_name, model.layout.names)}
         self._model = model
         self._is_personal = np.zeros(model.buffer_layout.d, bool)
+        self.names: set[str] = set()
         for name, place in zip(model.buffer_layout.names, model.buffer_layout.slices, strict=True):
             is_matched = any(fnmatchcase(name, pattern) for pattern in patterns)
-            self._is_personal[place] = is_matched or _get_layer_name(name) in layers
+            if is_matched or _get_layer_name(name) in layers:
+                self._is_personal[place] = True
+                self.names.add(name)
 
     def keep_in(self, received: np.ndarray) -> np.ndarray:
         """Return received buffers, float32[b], with the device's values for the personal ones."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import override
 
@@ -21,6 +22,7 @@ from hierfl.algorithms.base import (
     count_local_steps,
     overrides_method,
 )
+from hierfl.algorithms.ef_lion import EFLion
 from hierfl.algorithms.opening import get_round_opening
 from hierfl.algorithms.rates import scale_weight_updates
 from hierfl.algorithms.schedule import decode_learning_rate, encode_learning_rate
@@ -29,6 +31,7 @@ from hierfl.algorithms.weight_decay import decay_local_weights, decays_at_device
 from hierfl.checkpoint.state import Checkpoint, bytes_to_array, prefix_state_arrays
 from hierfl.checkpoint.stored_vector import InMemoryVector, StoredVector
 from hierfl.clients.ballot_history import BallotHistory
+from hierfl.clients.best_step import measure_best_step
 from hierfl.clients.personal import PersonalBuffers, PersonalOptimizer
 from hierfl.clients.trainer import GradientModel, GradientTrainer, Model, Trainer
 from hierfl.codecs import AnyCodec
@@ -153,6 +156,14 @@ class BaseReplica(ABC):
 
     # -- a round ---------------------------------------------------------------------------------
 
+    def measure_best_step(self, at: Step) -> float | None:
+        """Return the size of the best first step; None if the device cannot measure it."""
+        return None
+
+    def use_common_statistics(self, at: Step) -> AbstractContextManager[None]:
+        """Return a block in which shared BatchNorm layers train with their running statistics."""
+        return nullcontext()
+
     def compute_opening_contribution(self, at: Step) -> bytes:
         """Return what the device sends before a round's first step; by default, nothing."""
         return b""
@@ -272,11 +283,27 @@ class ModelReplica(BaseReplica):
         self._personal_buffers = (
             PersonalBuffers(self._model, buffer_patterns) if buffer_patterns else None
         )
+        personal_names = self._personal_buffers.names if self._personal_buffers else set()
+        self._common_buffers = {*self._model.buffer_layout.names} - personal_names
 
     @property
     @override
     def _model(self) -> GradientModel:
         return self.trainer.model
+
+    @override
+    def measure_best_step(self, at: Step) -> float | None:
+        if not isinstance(self._algorithm, EFLion):
+            return None
+        return measure_best_step(self.trainer, self._algorithm, at)
+
+    @override
+    def use_common_statistics(self, at: Step) -> AbstractContextManager[None]:
+        if not self._common_buffers:
+            return nullcontext()
+        steps = (at.round - 1) * self._algorithm.settings.steps
+        batches = steps * count_local_steps(self._algorithm)
+        return self.trainer.use_running_statistics(self._common_buffers, batches)
 
     @override
     def compute_opening_contribution(self, at: Step) -> bytes:

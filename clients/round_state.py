@@ -19,6 +19,7 @@ class DeviceRoundState:
         evaluated: the device's evaluation of the base; None before it is computed.
         answered_steps: if `are_steps_named`, the steps in which the device has voted or abstained.
         first_step: if late ballots count, the last ballot's `Step.first_step`; 0: there is none.
+        best_step: the size of the best step from the base; None before it is measured.
     """
 
     rests: bool = False
@@ -29,3 +30,4 @@ class DeviceRoundState:
     evaluated: bytes | None = None
     answered_steps: list[int] = field(default_factory=list)
     first_step: int = 0
+    best_step: float | None = None

@@ -116,6 +116,11 @@ class SharedReplica(ModelReplica):
         return super().evaluate(metric, is_former)
 
     @override
+    def measure_best_step(self, at: Step) -> float | None:
+        self._bind_weights()
+        return super().measure_best_step(at)
+
+    @override
     def restore_checkpoint(self, checkpoint: Checkpoint, at: Step) -> tuple[Step, bool]:
         self._copy_weights()
         return super().restore_checkpoint(checkpoint, at)

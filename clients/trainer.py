@@ -6,6 +6,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from contextlib import AbstractContextManager
 from typing import Protocol, override
 
 import numpy as np
@@ -110,6 +112,14 @@ class GradientTrainer(Trainer, Protocol):
 
     def compute_gradient(self, generator: np.random.Generator) -> float:
         """Write the gradient of a drawn minibatch to `model.gradient`; return its mean loss."""
+
+    def try_minibatch(self, generator: np.random.Generator, with_gradient: bool = False) -> float:
+        """Return a drawn minibatch's mean loss at `model.weights`, and leave no other trace."""
+
+    def use_running_statistics(
+        self, buffers: Collection[str], batches: int
+    ) -> AbstractContextManager[None]:
+        """Return a block in which the layers that have these buffers train with them."""
 
     def prefetch_minibatch(self, generator: np.random.Generator) -> None:
         """Load the minibatch that the generator draws next, without advancing the generator."""

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 import numpy as np
 from flwr.app import Message
 
-from hierfl.algorithms.schedule import LearningRateSchedule
+from hierfl.cloud.rates import RoundRates
 from hierfl.link.traffic import FaultCounts
 from hierfl.rounds.aggregation import Aggregation, WeightedMean
 from hierfl.rounds.runner import RoundRunner
@@ -39,7 +39,7 @@ class HierarchicalStrategy:
 
     Attributes:
         rounds: exchanges the messages with the edges, and holds the model.
-        schedule: the learning rate of each round, and how many rounds there are.
+        rates: the learning rate of each round, and how many rounds there are.
         on_round: called with each round's result.
         on_open: called when all nodes have a round's base.
         should_evaluate: whether devices evaluate the model after a round.
@@ -50,7 +50,7 @@ class HierarchicalStrategy:
     """
 
     rounds: RoundRunner
-    schedule: LearningRateSchedule
+    rates: RoundRates
     on_round: Callable[[RoundResult], None] = lambda result: None
     on_open: Callable[[], None] = lambda: None
     should_evaluate: Callable[[int], bool] = lambda round_: False
@@ -75,7 +75,7 @@ class HierarchicalStrategy:
             ConfigError: if `cloud.strategy` fails, or has never returned a model.
         """
         self._log_plan()
-        while self.rounds.state.round <= self.schedule.rounds and not self.should_stop():
+        while self.rounds.state.round <= self.rates.schedule.rounds and not self.should_stop():
             if (result := self._run_round()) is None:
                 break
             if self.nodes is not None:  # first, so that the round's line has the energy
@@ -89,10 +89,14 @@ class HierarchicalStrategy:
         state = rounds.state
         aggregation = self.aggregation
 
-        # 1. Send the model.
-        lr = self.schedule.compute_rate(state.round)
+        # 1. Send the model, and the learning rate. Devices may first measure it at this model.
+        measures_step = self.rates.needs_measurement(state)
+        if measures_step:
+            self._send_model(state.round, np.float32(0), measures_step)
+            self.rates.set_first_rate(state, rounds.coordinator.collect_best_steps())
+        lr = self.rates.compute_rate(state)
         aggregation.configure_round(state, lr)
-        requests = self._send_model(state.round, lr)
+        requests = rounds.open_round(lr) if measures_step else self._send_model(state.round, lr)
         if self.should_stop():  # devices evaluate a model when they receive it
             return None
 
@@ -104,6 +108,7 @@ class HierarchicalStrategy:
         # 3. Aggregate: the weighted mean, or a Flower strategy.
         result = rounds.close_round(aggregation.aggregate(state, reports))
         del reports  # the quantizer needs the memory of these vectors
+        self.rates.record_loss(state, result.loss)
 
         # 4. Quantize the change for the downlink, and keep the error for the next round.
         rounds.advance_base(rounds.round_start)
@@ -120,14 +125,16 @@ class HierarchicalStrategy:
             self.nodes.finish_phase()
         return counts
 
-    def _send_model(self, round_: int, lr: np.float32) -> list[Message]:
+    def _send_model(
+        self, round_: int, lr: np.float32, measures_step: bool = False
+    ) -> list[Message]:
         """Send a round's base to the edges; return the requests that start their training."""
         evaluates = self.should_evaluate(round_ - 1)
         # The first base waits for the nodes to start, so rows begin after it, like `wall_s`.
         if round_ > self.earlier_rounds + 1:
             phase = (round_ - 1, EVALUATE_PHASE) if evaluates else (round_, TRAIN_PHASE)
             self._enter_phase(*phase)
-        requests = self.rounds.open_round(lr, evaluates)
+        requests = self.rounds.open_round(lr, evaluates, measures_step)
         self.on_open()
         return requests
 
@@ -136,7 +143,7 @@ class HierarchicalStrategy:
         log.info(
             "%s: %d rounds of %d steps, d = %d, %d edges",
             type(algorithm).__name__,
-            self.schedule.rounds,
+            self.rates.schedule.rounds,
             algorithm.settings.steps,
             algorithm.layout.d,
             len(self.rounds.grid.names),

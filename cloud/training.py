@@ -22,6 +22,7 @@ from hierfl.cloud.latest_model import LatestModelWriter
 from hierfl.cloud.metrics import Figures
 from hierfl.cloud.missing_models import describe_missing_models
 from hierfl.cloud.network_account import NetworkAccount
+from hierfl.cloud.rates import GridWithRates, RoundRates
 from hierfl.cloud.replacement import ModelReplacement
 from hierfl.cloud.run_writer import EnergyReader, RunWriter
 from hierfl.cloud.selection import ModelSelection, find_former_metrics_file
@@ -37,7 +38,7 @@ from hierfl.link.base_grid import BaseGrid
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.traffic import FaultCounts
 from hierfl.numerics.accelerator import to_host
-from hierfl.planning.plan import collect_config_notes, make_lr_schedule
+from hierfl.planning.plan import collect_config_notes, find_measured_lr, make_lr_schedule
 from hierfl.preflight.run_config import describe_unused_run_config
 from hierfl.protocol.sample_weights import SampleWeights
 from hierfl.rounds.aggregation import Aggregation, WeightedMean
@@ -134,7 +135,12 @@ class CloudTraining:
         )
         self._strategy = HierarchicalStrategy(
             self._rounds,
-            make_lr_schedule(config, initial.model.steepness),
+            RoundRates(
+                make_lr_schedule(config, initial.model.steepness),
+                find_measured_lr(config),
+                grid.rates if isinstance(grid, GridWithRates) else {},
+                lambda line: view.handle(Waiting(line)),
+            ),
             on_round=self._on_round_trained,
             on_open=self._on_round_opened,
             should_evaluate=self._evaluator.is_evaluated_by_devices,

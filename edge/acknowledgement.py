@@ -67,6 +67,12 @@ class AckMerger:
         traffic = TierTraffic(self._account.count_traffic()).to_list()
         return summed.add_to_ack(replace(ack, evaluated=summed.sums.to_bytes(), traffic=traffic))
 
+    def collect_best_steps(self, devices: RoundCoordinator) -> list[float]:
+        """Return `BaseAck.best_steps`; with `secure-sum`, this takes another exchange."""
+        if self._masked_sums is None:
+            return devices.collect_best_steps()
+        return self._masked_sums.average_best_steps(devices.round, devices.acks)
+
     def _add_open_evaluations(
         self, ack: BaseAck, devices: RoundCoordinator, references: list[int]
     ) -> BaseAck:

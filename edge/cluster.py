@@ -85,6 +85,8 @@ class EdgeCluster(InnerNodeFollower):
         self._opening = devices.combine_openings(combine)
         self._account.begin_round(devices, self._participants.sampled)
         ack = self._acks.merge_acks(devices, self._opening, self._references, evaluate)
+        if self._measures_step:
+            ack = replace(ack, best_steps=self._acks.collect_best_steps(devices))
         if self._has_final_base:
             ack = replace(ack, absent=self._encode_devices_without_base(devices))
         return self._add_device_shares(ack, devices)
@@ -219,7 +221,7 @@ class EdgeCluster(InnerNodeFollower):
         round_ = self.start.round
         model = self.model
         layout = self.plan.algorithm.layout
-        base = self._model.make_message(evaluate)
+        base = self._model.make_message(evaluate, self._measures_step)
         placed = self._placed.choose_members(round_)
         if config.moves_devices:
             placement = self._placed.encode_own_part()
@@ -396,8 +398,8 @@ class EdgeCluster(InnerNodeFollower):
         return True
 
     @override
-    def _continue_finished_run(self, start: Step, base: Base) -> None:
-        self._model.continue_finished_run(base)
+    def _begin_with_rate(self, start: Step, base: Base) -> None:
+        self._model.take_rate(base)
         self.start = start
         self._save_round_start()
 

@@ -74,16 +74,18 @@ class ClusterModel:
         self.message = replace(base, model=b"", layout="", edges=b"")
         self.sends_model = bool(base.change and base.model)
 
-    def continue_finished_run(self, base: Base) -> None:
-        """Take the learning rate, and any model, from a base that extends a finished run."""
+    def take_rate(self, base: Base) -> None:
+        """Take the learning rate, and any model, from a base that has first come without a rate."""
         if base.change and base.model:
             self._set_weights(view_finite_vector(base.model, self.weights.size).copy())
         self.message = replace(self.message, lr=base.lr)
 
-    def make_message(self, evaluate: bool) -> Base:
+    def make_message(self, evaluate: bool, measures_step: bool = False) -> Base:
         """Return the parent's message as the devices get it, with the same quantized change."""
         model = vector_to_bytes(self.weights) if self.sends_model else b""
-        return replace(self.message, model=model, evaluate=evaluate, references=[])
+        return replace(
+            self.message, model=model, evaluate=evaluate, references=[], measures_step=measures_step
+        )
 
     def resolve_plan(self, layout: Layout, buffers: bytes, is_first_round: bool = False) -> RunPlan:
         """Return the plan for a whole model; raise PayloadError if the run has another layout."""

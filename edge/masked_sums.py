@@ -16,6 +16,7 @@ from hierfl.errors import PayloadError
 from hierfl.link.base_grid import BaseGrid
 from hierfl.membership.pacing import FinalBasePace
 from hierfl.protocol.adaptation_sums import AdaptationSums
+from hierfl.protocol.best_steps import decode_mean_step
 from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.protocol.messages import SumPart, SumRequest, from_record_dict, make_request_messages
 from hierfl.rounds.evaluation_history import GroupEvaluation
@@ -69,6 +70,16 @@ class MaskedSumCollector:
         except PayloadError as error:
             log.warning("the sum that compares the devices' models has failed: %s", error)
             return AdaptationSums()
+
+    def average_best_steps(self, round_: int, node_ids: Collection[int]) -> list[float]:
+        """Return the geometric mean of the devices' best steps, once for each; [] if too few."""
+        for _ in range(MAX_ATTEMPTS):
+            try:
+                arrays, names = self._sum_arrays(round_, SumRequest("best step"), node_ids)
+                return [decode_mean_step(arrays, len(names))] * len(names) if names else []
+            except PayloadError as error:
+                log.warning("the sum of the best steps has failed: %s", error)
+        return []
 
     def _sum_arrays(
         self, round_: int, request: SumRequest, node_ids: Collection[int]

@@ -173,7 +173,7 @@ class OverlappedCluster(RoundFollower):
         return True
 
     @override
-    def _continue_finished_run(self, start: Step, base: Base) -> None:
+    def _begin_with_rate(self, start: Step, base: Base) -> None:
         self.start = start
 
     @override

@@ -277,7 +277,7 @@ class RegionNode(InnerNodeFollower):
         )
 
     @override
-    def _continue_finished_run(self, start: Step, base: Base) -> None:
+    def _begin_with_rate(self, start: Step, base: Base) -> None:
         rounds = self._child_rounds
         assert rounds is not None, "it has a base"
         state = rounds.state
@@ -363,7 +363,7 @@ class RegionNode(InnerNodeFollower):
         rounds.compared_rounds = list(parent_rounds)
         # If the run stops early, the final model is a base that the region already has.
         lr = np.float32(0) if self._has_final_base else self.start.lr
-        self._requests = rounds.open_round(lr, evaluate)
+        self._requests = rounds.open_round(lr, evaluate, self._measures_step)
         traffic, faults = rounds.count_traffic_and_faults()
         children = rounds.coordinator
         limits = children.describe_weight_limit(self.start.node)
@@ -378,6 +378,7 @@ class RegionNode(InnerNodeFollower):
             warnings=[*merge_model_warnings(children.acks.values()), *limits],
             late_devices=children.count_late_devices() if evaluate else 0,
             device_samples=encode_samples(rounds.state.device_samples),
+            best_steps=children.collect_best_steps(),
         )
         if self._has_final_base:
             lacking = {*rounds.list_nodes_without_final_base()}

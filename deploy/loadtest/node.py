@@ -27,6 +27,7 @@ from pydantic import TypeAdapter
 
 from hierfl.checkpoint.store import CheckpointStore
 from hierfl.clients.shared_base import SharedBase
+from hierfl.cloud.rates import RoundRates
 from hierfl.cloud.strategy import HierarchicalStrategy
 from hierfl.config import CLOUD, Config, make_config
 from hierfl.config.addresses import split_address
@@ -166,7 +167,10 @@ def run_load_test_cloud(
             write_state=ParentStateWriter(checkpoints, run).write,
         )
         strategy = HierarchicalStrategy(
-            rounds, make_lr_schedule(config), on_round, lambda: write_entry(base=rounds.state.round)
+            rounds,
+            RoundRates(make_lr_schedule(config)),
+            on_round,
+            lambda: write_entry(base=rounds.state.round),
         )
         strategy.start()
         traffic, faults = strategy.finish()

@@ -51,12 +51,16 @@ class RecordedGrid(MemoryGrid, ABC):
     Args:
         children: name to child, in the topology's order.
         joined: the names of the children that took part in the run; None: all.
+
+    Attributes:
+        rates: see `GridWithRates`.
     """
 
     def __init__(
         self, children: Mapping[str, RequestResponder], joined: Collection[str] | None = None
     ) -> None:
         super().__init__(children, quorum=1.0)
+        self.rates: Mapping[int, float] = {}
         if joined is not None:
             for name in children.keys() - joined:
                 del self.children[name]

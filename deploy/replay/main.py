@@ -17,8 +17,9 @@ from hierfl.cloud.flower_strategy.aggregation import check_strategy_allows_repla
 from hierfl.cloud.views.base import Event, RoundEvaluated, RunFinished, View
 from hierfl.config import CLOUD, Config
 from hierfl.config.conflicts import check_conflicts
+from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.features import RunMode
-from hierfl.config.stored_config import describe_release_changes
+from hierfl.config.stored_config import describe_release_changes, read_run_release
 from hierfl.datastats.facts import Facts
 from hierfl.deploy.launcher.in_process import run_with_loaded_data
 from hierfl.deploy.replay.gaps import iter_record_gaps
@@ -31,9 +32,13 @@ from hierfl.deploy.replay.grid import (
 )
 from hierfl.errors import ConfigError, HierflError, RunFailed
 from hierfl.file_names import NodeFiles, RunFiles
-from hierfl.learning.inference.saved_model import load_model
+from hierfl.learning.inference.saved_model import SavedModel, load_model
+from hierfl.learning.models.batch_norm import find_common_norm_layers
 from hierfl.learning.training.node_data import load_cloud_and_device_data
+from hierfl.learning.training.setup import build_flat_model
 from hierfl.link.responder import RequestResponder
+from hierfl.migrate.run_config import had_batch_statistics_only
+from hierfl.planning.batch_statistics import fixes_batch_norm
 from hierfl.runs.folder import format_resume_command
 from hierfl.runs.metric_keys import drop_shared_metrics, get_line_columns
 from hierfl.runs.placement_record import PlacementRecord, get_placement_record_path, read_placements
@@ -60,7 +65,9 @@ def replay_run(config: Config, folder: Path) -> None:
         raise ConfigError(
             "", f"{folder} holds no finished run", f"Finish it: {format_resume_command(folder)}"
         )
-    _check_schedule_allows_replay(config, folder)
+    was_extended = any(folder.glob(RunFiles.EARLIER_SUMMARY.format(rounds="*")))
+    if was_extended:
+        _check_schedule_allows_extension(config, folder)
     check_strategy_allows_replay(config)
     config = config.model_copy(update={"adapt": None})  # it changes no step
     if config.is_masked:
@@ -72,6 +79,10 @@ def replay_run(config: Config, folder: Path) -> None:
         else:
             config = config.model_copy(update={"speeds": {}})
     saved = load_model(folder)
+    if had_batch_statistics_only(read_run_release(folder)):
+        config = replace_config_values(config, {"algorithm.fix_batch_norm": False})
+    if was_extended and fixes_batch_norm(config):
+        _check_model_allows_extension(config, saved)
     run = _RecordedRun.from_folder(config, folder)
     devices = run.collect_devices()
     run = replace(run, config=_restore_threads(config, folder, devices))
@@ -90,14 +101,25 @@ def replay_run(config: Config, folder: Path) -> None:
     print(f"model {replayed_hash}: the same bits as in the run")
 
 
-def _check_schedule_allows_replay(config: Config, folder: Path) -> None:
-    """Raise ConfigError if the run was extended, and its learning rates depend on its length."""
+def _check_schedule_allows_extension(config: Config, folder: Path) -> None:
+    """Raise ConfigError if the learning rates of an extended run have depended on its length."""
     schedule = config.algorithm.schedule
-    if schedule != "constant" and any(folder.glob(RunFiles.EARLIER_SUMMARY.format(rounds="*"))):
+    if schedule != "constant":
         raise ConfigError(
             "algorithm.schedule",
             f"{folder} was extended, which changed the {schedule} schedule's "
             "learning rates, so the steps cannot be repeated",
+        )
+
+
+def _check_model_allows_extension(config: Config, saved: SavedModel) -> None:
+    """Raise ConfigError if the model of an extended run has BatchNorm."""
+    model = build_flat_model(config, saved.task, saved.facts)
+    if find_common_norm_layers(model.module, model.buffer_layout.names):
+        raise ConfigError(
+            "algorithm.fix_batch_norm",
+            f"{saved.folder} was extended, which changed the round from which BatchNorm has the "
+            "common statistics, so the steps cannot be repeated",
         )
 
 
@@ -114,6 +136,7 @@ class _RecordedRun:
         placements: with `failover`, where the devices were, by the edges' parent and by round.
         absent: by round, the nodes whose work did not count.
         openers: by the cloud or region and by round, `RoundResult.openers` if it is not None.
+        rates: the learning rate of each round of the cloud.
     """
 
     config: Config
@@ -123,6 +146,7 @@ class _RecordedRun:
     placements: Mapping[str, Mapping[int, PlacementRecord]]
     absent: Mapping[int, set[str]]
     openers: Mapping[str, Mapping[int, Sequence[str]]]
+    rates: Mapping[int, float]
 
     @classmethod
     def from_folder(cls, config: Config, folder: Path) -> _RecordedRun:
@@ -144,7 +168,8 @@ class _RecordedRun:
             }
         placements = _read_placement_records(config, folder)
         absent = {number: {*line.get("absent", ())} for number, line in columns.items()}
-        return cls(config, folder, records, reported, placements, absent, openers)
+        rates = {number: line["lr"] for number, line in columns.items() if line.get("lr")}
+        return cls(config, folder, records, reported, placements, absent, openers, rates)
 
     def collect_devices(self) -> set[str]:
         """Return the devices whose data are needed; print a note for each edge without a record.
@@ -184,11 +209,15 @@ class _RecordedRun:
             rounds = self.records.get(parent, {})
             return ReplayClusterGrid(children, rounds, devices, are_steps_named(self.config))
         reported = self.reported.get(parent, {})
+        grid: RecordedGrid
         if parent in self.placements:
-            return ReplayPlacedGrid(children, self.placements[parent], reported)
-        known = children.keys() & {*self.records, *self.reported}
-        recorded = {name: self._list_begun_rounds(name) for name in known}
-        return ReplayUpperTierGrid(children, recorded, reported, self.openers.get(parent))
+            grid = ReplayPlacedGrid(children, self.placements[parent], reported)
+        else:
+            known = children.keys() & {*self.records, *self.reported}
+            recorded = {name: self._list_begun_rounds(name) for name in known}
+            grid = ReplayUpperTierGrid(children, recorded, reported, self.openers.get(parent))
+        grid.rates = self.rates
+        return grid
 
     def _list_begun_rounds(self, node: str) -> dict[int, bool]:
         """Return the rounds whose base an edge or a region got, and whether it finished each."""

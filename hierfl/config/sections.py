@@ -141,8 +141,9 @@ class Algorithm(ConfigSection):
         name: a built-in algorithm, or your own, `module:class`; null: the first of `ef-muon`,
             `ef-lion` and `hier-signsgd` that uses all keys of the topology and conflicts with none.
         lr: the learning rate; null: the algorithm's default.
-        adapt_lr: whether the cloud lowers `lr` if it is too high for the model; null: true unless
-            `lr` is set.
+        adapt_lr: with `ef-muon` and `ef-lion`, whether devices measure the first rate, and steps
+            shrink once the samples are fitted; with other algorithms, whether the cloud lowers `lr`
+            for a steep model; null: true unless `lr` is set.
         schedule: how the learning rate falls: `cosine`, `linear`, `step`, `constant`, or a function
             of your own, `module:function`.
         momentum: beta in the moving average m = beta m + (1 - beta) g of the gradients g.
@@ -169,6 +170,8 @@ class Algorithm(ConfigSection):
         warmup: the number of rounds at the start during which the learning rate rises.
         lr_factors: factors of the learning rate for the parameters whose names match a pattern,
             such as `{"head.*": 10}`.
+        fix_batch_norm: with `false`, BatchNorm normalizes by each device's minibatch in all rounds;
+            otherwise it trains with the common running statistics after a fifth of the rounds.
         options: options that are specific to the algorithm. `local_steps` can have numbers by name
             or pattern like `batch_size`; a device without either has the default.
     """
@@ -190,6 +193,7 @@ class Algorithm(ConfigSection):
     weight_decay: Annotated[Float, Field(ge=0)] = 0.0
     warmup: Annotated[Int, Field(ge=0)] = 0
     lr_factors: dict[NonEmptyText, Annotated[Float, Field(gt=0)]] = Field(default_factory=dict)
+    fix_batch_norm: Bool | None = None
     options: AlgorithmOptions = Field(default_factory=dict)
 
     @model_validator(mode="before")

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from hierfl.version import __version__
 
-PROTOCOL_VERSION = 8
+PROTOCOL_VERSION = 9
 """Raise it with each change of the messages that a node without the change would misread."""
 
 _RELEASE_PATTERN = r"[0-9A-Za-z.+!-]{1,32}"

@@ -151,6 +151,11 @@ def had_former_default(release: str) -> bool:
     return _is_before_0_13(release)
 
 
+def had_batch_statistics_only(release: str) -> bool:
+    """Return whether a release trained BatchNorm with each minibatch in all rounds, as 0.13 did."""
+    return _is_before_0_13(release) or release.startswith("0.13.")
+
+
 def describe_reader_changes(tree: Mapping[str, Any]) -> str:
     """Return what today's readers do otherwise than for a configuration as stored; "": nothing."""
     stored_format = tree.get("format", 1)

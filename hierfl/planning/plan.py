@@ -283,6 +283,13 @@ def make_lr_schedule(config: Config, steepness: float = 0.0) -> LearningRateSche
     return LearningRateSchedule(settings.schedule, lr, settings.rounds, settings.warmup)
 
 
+def find_measured_lr(config: Config) -> float:
+    """Return the rate around which devices measure; 0 if a resolved configuration measures none."""
+    settings = config.algorithm
+    is_measured = settings.adapt_lr and issubclass(load_algorithm_class(settings.name), EFLion)
+    return (settings.lr or 0.0) if is_measured else 0.0
+
+
 def resolve_config(config: Config) -> Config:
     """Fill in the defaults that depend on the algorithm: the learning rate and the codecs.
 
@@ -422,6 +429,8 @@ def describe_lr_adjustment(config: Config, steepness: float) -> str:
         config: the resolved configuration.
         steepness: see `make_lr_schedule`.
     """
+    if find_measured_lr(config):
+        return ""
     algorithm_type = load_algorithm_class(config.algorithm.name)
     settings = config.algorithm
     lr = make_lr_schedule(config, steepness).lr

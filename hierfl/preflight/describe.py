@@ -30,6 +30,7 @@ from hierfl.planning.network import describe_device_bytes
 from hierfl.planning.plan import (
     check_runtime,
     collect_config_notes,
+    find_measured_lr,
     make_lr_schedule,
     make_plan,
     takes_even_steps,
@@ -186,6 +187,8 @@ def _suggest_lower_lr(config: Config, trainer: DeviceTrainer, lr: float) -> str:
     settings = config.algorithm
     if ":" not in config.task or not takes_even_steps(config, load_algorithm_class(settings.name)):
         return ""
+    if find_measured_lr(config):  # the run does not use `lr`
+        return ""
     steps = settings.rounds * settings.edge_steps
     rates = (float(f"{lr / 2**halvings:.1e}") for halvings in range(MAX_LR_HALVINGS))
     stable_lr = next(
@@ -254,6 +257,7 @@ def print_config_summary(
     settings = config.algorithm
     steepness = dry_run_result.model.steepness
     lr = make_lr_schedule(config, steepness).lr
+    rate = "measured lr" if find_measured_lr(config) else f"lr {lr:g}"
     console = make_console(file)
 
     def print_line(line: str) -> None:
@@ -265,7 +269,7 @@ def print_config_summary(
     share = settings.participation
     held_out = config.data.validation
     print_line(
-        f"{config.name}: {settings.name}, lr {lr:g} ({settings.schedule}), "
+        f"{config.name}: {settings.name}, {rate} ({settings.schedule}), "
         f"{format_count(settings.rounds, 'round')} of "
         + (f"{settings.round_time}, counted here as " if settings.round_time else "")
         + format_count(settings.edge_steps, "step")

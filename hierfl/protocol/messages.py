@@ -35,7 +35,7 @@ class Base:
     keeps their algorithm state in step, and then take `model` for the rounded result.
 
     Attributes:
-        lr: the round's learning rate, as the bits of a float32.
+        lr: the round's learning rate, as the bits of a float32; 0 if no round begins yet.
         change: the downlink's payload; empty if the base is whole, or `first` is set.
         model: the whole base, little-endian float32[d]; or empty.
         layout: the model's layout as JSON, if `model` is set.
@@ -50,6 +50,8 @@ class Base:
             rounds with whose evaluations this one is compared, and then this round.
         placement: with `failover` or `mobility`, `DevicePlacement.to_text` of the round.
         selected: with `algorithm.selection`, for devices: `encode_positions` of those selected.
+        measures_step: whether devices measure their best step from this base, which then comes
+            again with its learning rate.
     """
 
     lr: int
@@ -66,6 +68,12 @@ class Base:
     references: list[int] = field(default_factory=list)
     placement: str = ""
     selected: str = ""
+    measures_step: bool = False
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the base is the run's last model, from which no round begins."""
+        return not (self.lr or self.measures_step)
 
     @property
     def is_whole(self) -> bool:
@@ -104,6 +112,8 @@ class BaseAck:
             residuals, because it had missed the round before; 0: there is none.
         absent: from edges and regions, if the base is the final model: `encode_absent_nodes` of
             the nodes below that have not acknowledged it, in the order of `Report.absent`.
+        best_steps: the answer to `Base.measures_step`, one size for each device that has measured.
+            With `secure-sum`, each has the geometric mean of its cluster.
     """
 
     hash: str
@@ -125,6 +135,7 @@ class BaseAck:
     device_samples: str = ""
     reset_round: int = 0
     absent: str = ""
+    best_steps: list[float] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -260,8 +271,9 @@ class AdaptStatus:
     counts: list[int] = field(default_factory=list)
 
 
-SUM_TOPICS = ("evaluation", "adaptation")
-"""What a secure sum can have: the metrics of a base, or the comparison of models after `adapt`."""
+SUM_TOPICS = ("evaluation", "adaptation", "best step")
+"""What a secure sum can have: the metrics of a base, the comparison of models after `adapt`, or the
+logarithms of the devices' best steps."""
 
 
 @dataclass(frozen=True)

@@ -133,7 +133,13 @@ def render_metric_charts(runs: Sequence[RunResult]) -> str:
                 metric,
             )
         )
+    drawn.append(render_runs_chart(runs, "Learning rate", _get_rate_points, "round", "lr", True))
     return render_chart_grid(*drawn)
+
+
+def _get_rate_points(run: RunResult) -> ChartPoints:
+    """Return (round, learning rate) for each round; a Flower app's rates are not known."""
+    return [(row["round"], row["lr"]) for row in run.metrics if row.get("lr") is not None]
 
 
 def _is_same_curve(run: RunResult, first: str, second: str) -> bool:

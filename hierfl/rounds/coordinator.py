@@ -16,6 +16,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import cache
+from itertools import chain
 
 import numpy as np
 from flwr.app import Message
@@ -26,6 +27,7 @@ from hierfl.link.child_state import ChildRoundState
 from hierfl.link.traffic import FaultCounts
 from hierfl.membership import events
 from hierfl.membership.pacing import ExchangePace, RoundPaces
+from hierfl.protocol.best_steps import check_best_steps
 from hierfl.protocol.evaluation_sums import EvaluationSums, merge_evaluations
 from hierfl.protocol.messages import (
     AbsenceReply,
@@ -155,7 +157,11 @@ class RoundCoordinator:
     # -- the exchange ----------------------------------------------------------------------------
 
     def distribute_base(
-        self, timeout: float, paces: RoundPaces | None = None, is_final: bool = False
+        self,
+        timeout: float,
+        paces: RoundPaces | None = None,
+        is_final: bool = False,
+        holders: Set[int] = frozenset(),
     ) -> None:
         """Send the base model and wait for all children; after a deadline, for a quorum.
 
@@ -163,6 +169,7 @@ class RoundCoordinator:
             timeout: the seconds until the deadline, at most.
             paces: makes the deadline earlier if the quorum is below 1; None: it is the timeout.
             is_final: whether the base is the run's last model, which late children get as well.
+            holders: the node ids of the children that have this base, and lack only its rate.
 
         Raises:
             RunFailed: if too many children have failed for a quorum.
@@ -178,7 +185,11 @@ class RoundCoordinator:
             size = len(self.base.change) + len(self.base.model)
             max_backlog = min(MAX_QUEUED_BASES, self.recovery_bytes // size)
         members = [child.node_id for child in self.grid.roster if child.member.in_round]
-        self.exchange_messages(self.make_base_messages(members), timeout, pace, max_backlog)
+        messages = chain(
+            self._address_base([node for node in members if node in holders], self.base),
+            self.make_base_messages([node for node in members if node not in holders]),
+        )
+        self.exchange_messages(messages, timeout, pace, max_backlog)
         self.check_enough_members()
 
     def request_reports(
@@ -361,6 +372,7 @@ class RoundCoordinator:
         decode_history(ack.privacy)
         decode_samples(ack.device_samples)
         check_absent_nodes(ack.absent)
+        check_best_steps(ack.best_steps)
         if ack.evaluated:
             GroupEvaluation.from_ack(ack)
         if ack.hash != self.hash:
@@ -544,6 +556,12 @@ class RoundCoordinator:
             for node_id, ack in self.acks.items()
             if ack.evaluated
         }
+
+    def collect_best_steps(self) -> list[float]:
+        """Return the children's `BaseAck.best_steps`, at most one for each of their devices."""
+        count_devices = self.sample_weights.count_devices
+        acks = self.acks.items()
+        return [step for node, ack in acks for step in ack.best_steps[: count_devices(node)]]
 
     def bound_privacy_histories(self) -> PrivacyHistory:
         """Return an upper bound on the noisy gradients that any one device has released.

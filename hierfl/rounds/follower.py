@@ -114,6 +114,7 @@ class RoundFollower(ABC):
         self._best = 0
         self._references: list[int] = []  # `Base.references` of the last base
         self._has_final_base = False
+        self._measures_step = False  # `Base.measures_step` of the last base
 
     # -- the run ---------------------------------------------------------------------------------
 
@@ -198,22 +199,26 @@ class RoundFollower(ABC):
         current_round = self.start.round
         self.pin_best_round(base.best)
         self._references = base.references
-        self._has_final_base = not lr or round_ > self._total_rounds
+        self._has_final_base = base.is_final or round_ > self._total_rounds
+        self._measures_step = base.measures_step
         if self._has_final_base or base.rests:  # the acknowledgement is the round's last answer
             self._make_next_write_wait()
         has_lost_state = False
         # After a restart or a reconnection, the parent repeats a base that the node has had. A
         # change must not be applied twice, so the node stays or returns to its checkpoint.
-        if (round_ == current_round and not self._has_begun) or (
-            round_ <= current_round and self._restart_round(round_)
+        # A parent that measures again has lost the rate, and so begins the run anew.
+        if not (base.measures_step and self.start.lr) and (
+            (round_ == current_round and not self._has_begun)
+            or (round_ <= current_round and self._restart_round(round_))
         ):
             if base.placement or base.selected:
                 self._update_placement(base)
             # Before the acknowledgement, which an edge without devices does not reach.
             if round_ > 1 and self._is_other_model(base):
                 self._load_base(replace(self.start, lr=lr), base)
-            if lr and not self.start.lr:  # a finished run is extended by more rounds
-                self._continue_finished_run(replace(self.start, lr=lr), base)
+            if lr and not self.start.lr:  # the rate is measured, or a finished run is extended
+                self._make_next_write_wait()  # the checkpoint without a rate must not come back
+                self._begin_with_rate(replace(self.start, lr=lr), base)
         elif base.is_whole or self._can_apply_change(round_, base):
             has_lost_state = self._warn_of_lost_state(base)
             if not self._load_base(replace(self.start, round=round_, lr=lr), base):
@@ -332,11 +337,12 @@ class RoundFollower(ABC):
         """
 
     @abstractmethod
-    def _continue_finished_run(self, start: Step, base: Base) -> None:
-        """Begin a round from the final model of a run that is extended; write a checkpoint.
+    def _begin_with_rate(self, start: Step, base: Base) -> None:
+        """Begin a round from a base that has come without a learning rate; write a checkpoint.
 
-        A model that comes with `base.change` replaces the final one. That model is the rounded copy
-        that a region would have sent if the run had been longer from the start.
+        That base is the first one, at which devices have measured the rate, or the final model of a
+        run that is extended. A model that comes with `base.change` replaces the final one. It is
+        the rounded copy that a region would have sent if the run had been longer from the start.
         """
 
     @abstractmethod

@@ -146,6 +146,7 @@ class RoundRunner:
     _previous_opening: bytes = field(init=False, default=b"")
     _history: EvaluationHistory = field(init=False, default_factory=EvaluationHistory)
     _paces: RoundPaces = field(init=False)
+    _holders: frozenset[int] = field(init=False, default=frozenset())  # of a base without a rate
     _nodes_below: frozenset[str] = field(init=False)  # a child cannot add other names to the state
 
     def __post_init__(self) -> None:
@@ -158,7 +159,9 @@ class RoundRunner:
 
     # -- a round ---------------------------------------------------------------------------------
 
-    def open_round(self, lr: np.float32, evaluate: bool = False) -> list[Message]:
+    def open_round(
+        self, lr: np.float32, evaluate: bool = False, measures_step: bool = False
+    ) -> list[Message]:
         """Send the children the model that the round starts from (the base).
 
         If the algorithm exchanges gradients before the first step, combine the children's
@@ -167,6 +170,8 @@ class RoundRunner:
         Args:
             lr: the round's learning rate.
             evaluate: whether devices evaluate the base.
+            measures_step: whether devices measure their best step. `lr` is 0 then, and the round is
+                opened again with its rate.
 
         Returns:
             The messages that start the round at the children that have the base model.
@@ -176,7 +181,7 @@ class RoundRunner:
             CheckpointError: if the state cannot be written.
         """
         self._previous_opening = self.state.opening
-        self.coordinator = self._place_and_send_base(lr, evaluate)
+        self.coordinator = self._place_and_send_base(lr, evaluate, measures_step=measures_step)
         return self._make_round_requests(lr)
 
     def _make_round_requests(self, lr: np.float32) -> list[Message]:
@@ -543,25 +548,26 @@ class RoundRunner:
         return self.state.faults + self.grid.faults()
 
     def _place_and_send_base(
-        self, lr: np.float32, evaluate: bool, is_retry: bool = False
+        self, lr: np.float32, evaluate: bool, is_retry: bool = False, measures_step: bool = False
     ) -> RoundCoordinator:
         """Send the base; if devices can move, place them anew until enough edges take part."""
+        is_final = not (lr or measures_step)
         while self.placer is not None:
-            self.placer.place_devices(self.state, is_retry, is_final=not lr)
+            self.placer.place_devices(self.state, is_retry, is_final)
             try:
-                children = self._send_base(lr, evaluate)
+                children = self._send_base(lr, evaluate, measures_step)
             except TooFewMembers as error:
                 self.placer.wait_before_retry(error)
             else:
                 self.placer.record_placement(children.acks)
-                # No base follows the final one, whose lr is 0. So the devices of an edge that was
-                # lost just now get it from their next edges.
-                if lr or not self.placer.has_lost_member():
+                # No base follows the final one. So the devices of an edge that was lost just now
+                # get it from their next edges.
+                if not (is_final and self.placer.has_lost_member()):
                     return children
             is_retry = True
-        return self._send_base(lr, evaluate)
+        return self._send_base(lr, evaluate, measures_step)
 
-    def _send_base(self, lr: np.float32, evaluate: bool) -> RoundCoordinator:
+    def _send_base(self, lr: np.float32, evaluate: bool, measures_step: bool) -> RoundCoordinator:
         """Write the state, then send the base to the children."""
         state = self.state
         algorithm = self.plan.algorithm
@@ -579,7 +585,7 @@ class RoundRunner:
         placement = "" if self.placer is None else state.placement.to_text()
 
         def complete(base: Base) -> Base:
-            base = replace(base, placement=placement)
+            base = replace(base, placement=placement, measures_step=measures_step)
             return replace(base, evaluate=evaluate, best=self.best, references=references)
 
         children = RoundCoordinator(
@@ -594,7 +600,8 @@ class RoundRunner:
             recovery_bytes=4 * algorithm.layout.d,
             is_region_model=self.node != CLOUD,
         )
-        children.distribute_base(self.timeout, self._paces, is_final=not lr)
+        children.distribute_base(self.timeout, self._paces, children.base.is_final, self._holders)
+        self._holders = frozenset(children.acks if measures_step else ())
         for node_id, ack in children.acks.items():
             name = self.grid.names[node_id]
             state.traffic_below[name] = TierTraffic.from_list(ack.traffic)

@@ -114,6 +114,9 @@ class ParentState:
             child that is absent or dead stay in the totals.
         faults_below: by child, the faults that it last reported.
         strategy_state: the pickle of `cloud.strategy` after the last round; empty: there is none.
+        first_rate: at the cloud, the learning rate that was chosen from the devices' best steps; 0:
+            they have not measured.
+        loss_sum: see `compute_shrink_factor`; it is stored only with a `first_rate`.
     """
 
     base: np.ndarray
@@ -136,6 +139,8 @@ class ParentState:
     strategy_state: bytes = b""
     turnout: TurnoutTotals = field(default_factory=TurnoutTotals)
     device_samples: dict[str, int] = field(default_factory=dict)
+    first_rate: float = 0.0
+    loss_sum: float = 0.0
 
     @classmethod
     def from_initial_model(
@@ -193,6 +198,8 @@ class ParentState:
         }
         if self.strategy_state:
             arrays["strategy"] = bytes_to_array(self.strategy_state)
+        if self.first_rate:
+            values |= {"first_rate": self.first_rate, "loss_sum": self.loss_sum}
         if self.sends_model:
             values["sends_model"] = True
         if self.missed_rounds:
@@ -227,7 +234,10 @@ class ParentState:
         is_first = checkpoint.round <= 1 or (may_join_late and not checkpoint.values.get("last"))
         has_absences = "missed_rounds" in checkpoint.values
         has_strategy = "strategy" in checkpoint.arrays
+        has_first_rate = "first_rate" in checkpoint.values
         return cls(
+            first_rate=checkpoint.get_value("first_rate", float) if has_first_rate else 0.0,
+            loss_sum=checkpoint.get_value("loss_sum", float) if has_first_rate else 0.0,
             strategy_state=checkpoint.get_bytes("strategy") if has_strategy else b"",
             turnout=TurnoutTotals.from_json(checkpoint.values.get("turnout")),
             device_samples=decode_samples(str(checkpoint.values.get("device_samples", ""))),

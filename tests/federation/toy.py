@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from hierfl.checkpoint.store import CheckpointStore
 from hierfl.clients.device import TrainingDevice
 from hierfl.clients.device import make_device_app as device_app
 from hierfl.clients.masked import make_vote_handler
+from hierfl.cloud.rates import RoundRates
 from hierfl.cloud.strategy import HierarchicalStrategy
 from hierfl.config import CLOUD, Config, load_config
 from hierfl.edge.inner_node import AnyInnerNode, make_inner_node
@@ -88,6 +90,9 @@ class ToyTrainer:
             self.model.gradient[3] = self.poisoned
         self.model.statistics += self.examples
         return loss
+
+    def use_running_statistics(self, buffers, batches):
+        return nullcontext()
 
     def export_state(self) -> bytes:
         return b""
@@ -220,11 +225,11 @@ def cloud_rounds(
     )
 
 
-def schedule(config: Config) -> LearningRateSchedule:
+def schedule(config: Config) -> RoundRates:
     """Return the rounds' learning rates."""
     settings = config.algorithm
     assert settings.lr is not None
-    return LearningRateSchedule(settings.schedule, settings.lr, settings.rounds)
+    return RoundRates(LearningRateSchedule(settings.schedule, settings.lr, settings.rounds))
 
 
 def _context() -> Context:

@@ -104,7 +104,7 @@ MESSAGES = {
     "failure": make_message(metadata(True), error=Error(2, "ValueError: no such thing")),
     "stock": stock(),
 }
-HELLO = pb.Hello(name="east-1", protocol=8, run="6f" * 16, model="0a" * 32, plan="0b" * 32)
+HELLO = pb.Hello(name="east-1", protocol=9, run="6f" * 16, model="0a" * 32, plan="0b" * 32)
 WELCOME = pb.Welcome(run="6f" * 16, node_id=2, model="0a" * 32, max_frame=4 * 98442 + 65536)
 GOODBYES = {
     "done": (pb.Goodbye.DONE, "the run is done"),

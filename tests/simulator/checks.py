@@ -188,6 +188,10 @@ class Referee:
             )
         if not errors:
             raise (self._scheduler.crashes or [Violation("replay: it does not end")])[0]
+        if self._config.is_masked and self._config.algorithm.name.startswith("ef-"):
+            assert "does not work with secure-sum" in errors[0].message
+            self.replay_outcome = "replay is refused"
+            return
         before = output.getvalue().partition("round 1/")[0]
         has_warned = "warning: " in before or "has no record" in before
         if errors[0]:

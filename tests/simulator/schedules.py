@@ -27,6 +27,9 @@ FIRST_LATE_SEED = 200_000
 FIRST_KILL_SEED = 300_000
 """From this seed on, timing decides who counts, and nodes are killed."""
 
+FIRST_RATE_SEED = 400_000
+"""From this seed on, devices measure the learning rate, and nodes fail while they do."""
+
 _KEEP_BEST = {"keep_best": True, "prefer_best": True}
 _LATE_BALLOTS = {"devices": 0.6, "late": "count"}
 
@@ -102,6 +105,8 @@ def iter_links(parent: str, node: dict[str, Any]) -> Iterator[tuple[str, str]]:
 
 def draw_schedule(seed: int) -> Schedule:
     """Return the schedule of a seed."""
+    if seed >= FIRST_RATE_SEED:
+        return _draw_rate_schedule(seed)
     if seed >= FIRST_KILL_SEED:
         return _draw_kill_schedule(seed)
     if seed >= FIRST_LATE_SEED:
@@ -152,6 +157,37 @@ def _draw_long_schedule(seed: int) -> Schedule:
             cut_from = parent if kind == "cut" else ""
             faults.append(Fault(kind, node, lasts_s, first, delay_s, cut_from))
     return replace(schedule, faults=faults)
+
+
+def _draw_rate_schedule(seed: int) -> Schedule:
+    """Return a run with `adapt_lr` whose nodes fail around its first base, or a round later."""
+    draw = random.Random(seed)
+    edges = [make_edge("east", 2), make_edge("west", 1)]
+    # This rate is far too high, so a node that misses the measured one changes the hash.
+    algorithm = {"name": "ef-muon", "lr": 3, "adapt_lr": True, "batch_size": 1, "edge_steps": 3}
+    features = [
+        {},
+        {"edges": [{"name": "region", "edges": edges, "rounds": 2}]},
+        {"edges": [make_edge("east", 3)], "privacy": {"kind": "secure-sum"}, "weights": "equal"},
+        {"evaluate": _KEEP_BEST},
+        {"edges": [make_edge("east", 3)], "quorum": _LATE_BALLOTS},
+        {"failover": {"after": 10}},
+    ][seed % 6]
+    topology = {"edges": edges, "algorithm": algorithm, **features}
+    nodes = ["cloud", *(child for child, _ in iter_links("cloud", topology))]
+    kind = draw.choice(["power cut", "kill"])
+    after_round = draw.choice([0, 0, 0, 1])
+    delay_s = round(draw.uniform(3.3, 6.5), 3)  # the nodes take 3 s to start and enrol
+    chosen = draw.sample(nodes, draw.choice([1, 2, len(nodes)]))
+    return Schedule(
+        topology,
+        [Fault(kind, node, draw.choice([1, 3]), after_round, delay_s) for node in chosen],
+        seed,
+        is_deployed=True,
+        must_finish=(*nodes,),
+        must_keep_hash=features.keys().isdisjoint({"quorum", "failover"}),
+        sync_s={node: draw.choice([0, 0.05, 0.5]) for node in nodes},
+    )
 
 
 def _draw_card_schedule(seed: int) -> Schedule:

@@ -13,6 +13,7 @@ from tests.simulator.schedules import (
     FIRST_KILL_SEED,
     FIRST_LATE_SEED,
     FIRST_LONG_SEED,
+    FIRST_RATE_SEED,
     NAMED_SCHEDULES,
 )
 
@@ -90,6 +91,13 @@ def test_late_ballots_with_faults(count: int) -> None:
 @pytest.mark.parametrize("count", [28, pytest.param(280, marks=pytest.mark.schedules)])
 def test_replays_after_kills(count: int) -> None:
     assert f"{count} schedules" in simulate(f"{FIRST_KILL_SEED}-{FIRST_KILL_SEED + count - 1}")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("count", [12, pytest.param(300, marks=pytest.mark.schedules)])
+def test_faults_while_the_rate_is_measured(count: int) -> None:
+    assert f"{count} schedules" in simulate(f"{FIRST_RATE_SEED}-{FIRST_RATE_SEED + count - 1}")
 
 
 @pytest.mark.slow

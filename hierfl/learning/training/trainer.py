@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -12,12 +12,14 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
+from torch.nn.modules.batchnorm import _NormBase
 from torch.utils import _pytree as pytree
 
 from hierfl.config.sections import Evaluate
 from hierfl.datastats.profile import DataProfile
 from hierfl.errors import CheckpointError, ConfigError, HierflError
 from hierfl.learning.data.samples import Batch, SampleSet
+from hierfl.learning.models.batch_norm import find_common_norm_layers, use_running_statistics
 from hierfl.learning.models.builder import (
     SINGLE_OUTPUT_HINT,
     explain_dtype_error,
@@ -141,6 +143,7 @@ class DeviceTrainer:
         self._checked_changes: int | None = None
         self._unchecked_gradients = 0
         self._prefetched: DrawnMinibatch | None = None
+        self._common_norm_layers: list[_NormBase] | None = None
 
     @property
     def runs_user_code(self) -> bool:
@@ -195,6 +198,46 @@ class DeviceTrainer:
         if self.clip is not None:
             clip_norm(self.model.gradient, self.clip)
         return loss.item()
+
+    def try_minibatch(self, generator: np.random.Generator, with_gradient: bool = False) -> float:
+        """Return the mean loss of a drawn minibatch, and undo what that changes in model and task.
+
+        Args:
+            generator: see `compute_gradient`.
+            with_gradient: whether the gradient is written to `model.gradient`.
+
+        Raises:
+            UserCodeError: if the user's code fails.
+        """
+        chosen, seed = self._choose_samples(generator)
+        device = self.model.device
+        self.model.enter()
+        with (
+            seeded_rng(seed, user_code=self.runs_user_code),
+            use_threads(self.model.threads),
+            guard_user_code("the gradient"),
+            preserve_state(self.model.module, self.task),
+        ):
+            batch = move_batch(self._read_batch(chosen), device)
+            with seeded_gpu_rng(seed, device):
+                # Not under `no_grad`, since a loss may take derivatives of its own.
+                loss = self.task.loss(self.model.module, batch)
+                if with_gradient:
+                    self.model.zero_gradient()
+                    loss.backward()  # type: ignore[no-untyped-call]
+                    self.model.gather_gradient()
+        return loss.item()
+
+    def use_running_statistics(
+        self, buffers: Collection[str], batches: int
+    ) -> AbstractContextManager[None]:
+        """Return a block in which the layers that have these buffers train with them.
+
+        A layer does so only if `batches` minibatches were enough for its statistics to settle.
+        """
+        if self._common_norm_layers is None:
+            self._common_norm_layers = find_common_norm_layers(self.model.module, buffers)
+        return use_running_statistics(self._common_norm_layers, batches)
 
     def _ends_round(self) -> bool:
         """Count a gradient, and return True after every `algorithm.edge_steps` gradients."""

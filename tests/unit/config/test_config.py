@@ -93,6 +93,7 @@ def test_the_defaults() -> None:
           weight_decay: 0.0
           warmup: 0
           lr_factors: {}
+          fix_batch_norm: null
           options: {}
         weights: examples
         downlink: {codec: null, bits: null, fraction: null}

@@ -67,7 +67,7 @@ def test_the_hash_follows_each_way_of_replacing_the_base(start_edge):
     assert_hash_of([1, 2, 3])
     model.apply_base(Base(0, change), is_first_round=False)
     assert_hash_of([2, 1, 4])
-    model.continue_finished_run(Base(0, change, model=np.array([5, 6, 7], "<f4").tobytes()))
+    model.take_rate(Base(0, change, model=np.array([5, 6, 7], "<f4").tobytes()))
     assert_hash_of([5, 6, 7])
     recovery.restore_checkpoint(checkpoint, BEFORE)
     assert_hash_of([1, 2, 3])

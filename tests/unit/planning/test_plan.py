@@ -92,13 +92,17 @@ DEEP = 10 * TYPICAL_STEEPNESS
 @pytest.mark.parametrize(
     ("sets", "rate", "said"),
     [
-        ([], 0.0004, "learning rate 0.0004: the usual 0.004 is too high"),
+        ([], 0.0004, ""),  # only if no device can measure
         (["algorithm.name=hier-signsgd"], 0.0002, "the usual 0.002 is too high"),
-        (["algorithm.name=ef-lion"], 0.00015, "the usual 0.0015 is too high"),
+        (["algorithm.name=ef-lion"], 0.00015, ""),
         (["algorithm.name=hier-sgd"], 0.5, ""),
         (["algorithm.lr=0.0005"], 0.0005, ""),
         (["algorithm.lr=0.002"], 0.002, "0.002 may be too high for this model: its default is 0.0"),
-        (["algorithm.lr=0.002", "algorithm.adapt_lr=true"], 0.0002, "the usual 0.002 is too high"),
+        (
+            ["algorithm={name: hier-signsgd, lr: 0.004, adapt_lr: true}"],
+            0.0004,
+            "learning rate 0.0004: the usual 0.004 is too high",
+        ),
         (["overlap.rounds=1"], 0.004, "may be too high"),
     ],
 )

@@ -58,6 +58,7 @@ def test_a_state_comes_back_from_its_checkpoint(tmp_path: Path) -> None:
     state.last_result, state.round = result, 5
     state.strategy_state = b"strategy"
     state.sends_model = True
+    state.first_rate, state.loss_sum = 0.002, 3.1
     state.placement = DevicePlacement(serial=9, away={"west-0": "east"})
     state.placement_serial = 9
     state.missed_rounds = Counter(west=2)

@@ -33,6 +33,7 @@ KEYS_WITH_BOARDS = """
     algorithm.adapt_lr algorithm.schedule algorithm.momentum algorithm.batch_size algorithm.rounds
     algorithm.edge_steps algorithm.round_time algorithm.participation algorithm.weight_decay
     algorithm.warmup algorithm.options data.max_damaged_share nodes_csv include_files threads
+    algorithm.fix_batch_norm
 """
 """The keys that work with boards, whatever their values are."""
 
