@@ -48,6 +48,8 @@ from hierfl.process.program import build_python_command, detach_stdin, run_pytho
 
 MAX_REQUEST_BYTES = 1 << 18
 
+MAX_SERVER_EXIT_S = 10.0
+
 PROCESS_TITLE_PADDING = " " * 4096
 """The server's last argument, which makes room for long process titles.
 
@@ -151,7 +153,10 @@ class ForkServer:
         """Kill the fork server, and thereby all programs that it has forked."""
         self._process.kill()
         self._process.wait()
-        self._control_socket.close()
+        # A child that has taken over as the server dies a moment later, and so closes its end.
+        with self._control_socket, suppress(OSError):
+            self._control_socket.settimeout(MAX_SERVER_EXIT_S)
+            self._control_socket.recv(1)
 
 
 # -- the server ------------------------------------------------------------------------------------
