@@ -39,6 +39,7 @@ from hierfl.datastats.profile import (
     select_ranges,
 )
 from hierfl.errors import RefusedDataError
+from hierfl.numerics.client_sampling import count_participants
 from hierfl.units import join_names
 
 MAX_COMPARED = 20
@@ -295,11 +296,12 @@ def _check_input_sizes(
         if node != OTHER_NODES_LABEL
         if any(found.min_level > MAX_INPUT_RATIO * usual for found in columns)
     }
-    # An edge can compare a device only with its other devices. And a step of `ef-signsgd` grows
-    # with the ballots, so that even those below the edge's limit undo the training.
+    # An edge can compare a device only with the median of a round's voters. And a step of
+    # `ef-signsgd` grows with the ballots, so that even those below the limit undo the training.
     if algorithm.name != "ef-signsgd":
         for devices in config.tree.clusters.values():
-            if not odd.issuperset(devices):
+            voters = count_participants(algorithm.participation, len(devices))
+            if 2 * len(odd.intersection(devices)) <= voters:
                 odd.difference_update(devices)
     if odd:
         error = OtherUnitError(

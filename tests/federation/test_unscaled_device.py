@@ -108,6 +108,12 @@ def test_a_device_that_no_edge_can_bound_is_refused(clusters, name, tmp_path):
 
 
 @pytest.mark.medium
+def test_a_device_that_can_be_the_only_voter_of_a_round_is_refused():
+    with pytest.raises(OtherUnitError, match="the inputs of b are over 300 times"):
+        perform_dry_run(make_topology(1e3, ["ab", "cd"], participation=0.5).config)
+
+
+@pytest.mark.medium
 @pytest.mark.parametrize("keys", [{"standardize": "device"}, {"options": {"aggregation": "mean"}}])
 def test_the_remedies_are_accepted(keys):
     assert perform_dry_run(make_topology(1e6, ["a", "b", "cd"], **keys).config).trainer
