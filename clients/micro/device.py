@@ -88,6 +88,15 @@ class BoardDevice(TrainingDevice):
         super().__init__(name, config, self.plan, BoardReplica(trainer, self.plan), store)
         self._board = trainer
         self._change = b""
+        self._has_stored_base = False  # whether the round that begins only gets its rate
+
+    @override
+    def _begin_with_rate(self, start: Step, base: Base) -> None:
+        self._has_stored_base = not base.model
+        try:
+            super()._begin_with_rate(start, base)
+        finally:
+            self._has_stored_base = False
 
     @override
     def _load_base(self, start: Step, base: Base) -> bool:
@@ -102,6 +111,8 @@ class BoardDevice(TrainingDevice):
         # The board saves its state first, so that it has every round of which the gateway has a
         # checkpoint.
         source = BaseSource.CHANGE if self._change else BaseSource.WEIGHTS
+        if self._has_stored_base:
+            source = BaseSource.FLASH
         with treat_bad_reply_as_loss():
             self._board.begin_round(self.run_id, start.round, source, self._change)
         super()._begin_round(start, round_state)
