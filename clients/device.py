@@ -385,7 +385,7 @@ class TrainingDevice(RoundFollower):
                     b"" if idle else replica.compute_opening_contribution(self.start)
                 )
         evaluated = self._evaluate_base() if evaluate and not self.config.is_masked else b""
-        best_step = None if self.config.is_masked else self._measure_best_step()
+        best_step = self._measure_best_step()
         return BaseAck(
             replica.hash,
             self._examples,
@@ -394,14 +394,16 @@ class TrainingDevice(RoundFollower):
             privacy=[] if self._ledger is None else encode_history(self._ledger.history),
             warnings=[*self._check_model_state(), *self._slow_evaluation.list_notes()],
             reset_round=self._recovery.reset_round,
-            best_steps=[best_step] if best_step else [],
+            best_steps=[best_step] if best_step and not self.config.is_masked else [],
         )
 
     def _measure_best_step(self) -> float | None:
-        """Return the size of the best first step, if the last base has asked for it."""
+        """Return the size of the best first step, if the first round has no rate yet."""
         round_state = self.round_state
+        # Not `Base.measures_step`, which a device has forgotten if it restarts before a secure sum.
+        is_asked = self.start.round == 1 and not (self.start.lr or self._has_final_base)
         # The trial has no noise, so no parent can ask a device with a privacy budget for it.
-        if not self._measures_step or round_state.rests or self.config.is_noisy:
+        if not is_asked or round_state.rests or self.config.is_noisy:
             return None
         if round_state.best_step is None:
             at = replace(self.start, lr=np.float32(self.config.algorithm.lr))

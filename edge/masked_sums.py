@@ -54,7 +54,8 @@ class MaskedSumCollector:
         """Return the evaluation of a round's base by devices that have it; None if too few do."""
         for _ in range(MAX_ATTEMPTS):
             try:
-                arrays, names = self._sum_arrays(round_, SumRequest("evaluation"), node_ids)
+                attached = [*filter(self.grid.is_attached, node_ids)]
+                arrays, names = self._sum_arrays(round_, SumRequest("evaluation"), attached)
                 if not names:
                     return None
                 return GroupEvaluation.from_secure_sum(EvaluationSums.from_arrays(arrays), names)
@@ -65,14 +66,18 @@ class MaskedSumCollector:
     def sum_adaptations(self, round_: int) -> AdaptationSums:
         """Return the comparison of the models after `adapt`; empty if too few devices have one."""
         try:
-            arrays, names = self._sum_arrays(round_, SumRequest("adaptation"), self.grid.names)
+            attached = [*filter(self.grid.is_attached, self.grid.names)]
+            arrays, names = self._sum_arrays(round_, SumRequest("adaptation"), attached)
             return AdaptationSums.from_arrays(arrays, len(names))
         except PayloadError as error:
             log.warning("the sum that compares the devices' models has failed: %s", error)
             return AdaptationSums()
 
     def average_best_steps(self, round_: int, node_ids: Collection[int]) -> list[float]:
-        """Return the geometric mean of the devices' best steps, once for each; [] if too few."""
+        """Return the geometric mean of the devices' best steps, once for each; [] if too few.
+
+        The result decides the model's bits, so a device that is away is asked as for a ballot.
+        """
         for _ in range(MAX_ATTEMPTS):
             try:
                 arrays, names = self._sum_arrays(round_, SumRequest("best step"), node_ids)
@@ -90,7 +95,7 @@ class MaskedSumCollector:
             PayloadError: if a part is missing or malformed.
         """
         grid = self.grid
-        replies = self._ask_devices(round_, request, [*filter(grid.is_attached, node_ids)])
+        replies = self._ask_devices(round_, request, node_ids)
         offers = {node_id: part for node_id, part in sorted(replies.items()) if part.key}
         if len(offers) < compute_min_ballots(self.config, self.edge):
             return {}, []

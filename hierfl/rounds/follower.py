@@ -453,6 +453,16 @@ class InnerNodeFollower(RoundFollower):
 
     @property
     @override
+    def position(self) -> tuple[int, int]:
+        """The node's round and 0; a restored first round without a rate counts as no round.
+
+        That round cannot be repeated, so the parent must send its next base whole.
+        """
+        lacks_rate = self._is_restored and self.start.round == 1 and not self.start.lr
+        return 0 if lacks_rate else self.start.round, 0
+
+    @property
+    @override
     def _must_repeat(self) -> bool:
         # In a process that was not restarted, the parent has skipped a round without a report.
         return self._is_restored and self._report is None

@@ -71,7 +71,7 @@ class Schedule:
         nights: the number of runs, with `repeat`.
         step_s: the time that a device needs for a ballot.
         sync_s: the time that an fsync takes, by node; none at other nodes.
-        slow_s: the additional time that a device needs for a ballot, by name.
+        slow_s: the additional time that a device needs for a ballot or a trial step, by name.
     """
 
     topology: dict[str, Any]
@@ -163,13 +163,13 @@ def _draw_rate_schedule(seed: int) -> Schedule:
     """Return a run with `adapt_lr` whose nodes fail around its first base, or a round later."""
     draw = random.Random(seed)
     edges = [make_edge("east", 2), make_edge("west", 1)]
-    # This rate is far too high, so a node that misses the measured one changes the hash.
-    algorithm = {"name": "ef-muon", "lr": 3, "adapt_lr": True, "batch_size": 1, "edge_steps": 3}
+    # The measured rate is some 500 times this one, so a lost measurement changes the hash.
+    algorithm = {"name": "ef-muon", "lr": 1e-4, "adapt_lr": True, "batch_size": 4, "edge_steps": 3}
     features = [
         {},
         {"edges": [{"name": "region", "edges": edges, "rounds": 2}]},
         {"edges": [make_edge("east", 3)], "privacy": {"kind": "secure-sum"}, "weights": "equal"},
-        {"evaluate": _KEEP_BEST},
+        {"quorum": {"edges": 0.5}, "evaluate": _KEEP_BEST},
         {"edges": [make_edge("east", 3)], "quorum": _LATE_BALLOTS},
         {"failover": {"after": 10}},
     ][seed % 6]
@@ -177,15 +177,17 @@ def _draw_rate_schedule(seed: int) -> Schedule:
     nodes = ["cloud", *(child for child, _ in iter_links("cloud", topology))]
     kind = draw.choice(["power cut", "kill"])
     after_round = draw.choice([0, 0, 0, 1])
-    delay_s = round(draw.uniform(3.3, 6.5), 3)  # the nodes take 3 s to start and enrol
+    delay_s = round(draw.uniform(3.3, 8), 3)  # the nodes take 3 s to start and enrol
     chosen = draw.sample(nodes, draw.choice([1, 2, len(nodes)]))
+    needs_all = features.keys().isdisjoint({"quorum", "failover"})
     return Schedule(
         topology,
-        [Fault(kind, node, draw.choice([1, 3]), after_round, delay_s) for node in chosen],
+        [Fault(kind, node, draw.choice([1, 3, 8]), after_round, delay_s) for node in chosen],
         seed,
         is_deployed=True,
-        must_finish=(*nodes,),
-        must_keep_hash=features.keys().isdisjoint({"quorum", "failover"}),
+        must_finish=(*nodes,) if needs_all else ("cloud",),
+        must_keep_hash=needs_all,
+        slow_s={"e1": 2},
         sync_s={node: draw.choice([0, 0.05, 0.5]) for node in nodes},
     )
 

@@ -53,6 +53,7 @@ class Simulator(logging.Handler):
         self._observe("edge.cluster.EdgeCluster._train_round", self._end_cluster_round)
         self._observe("rounds.runner.RoundRunner.close_round", self._end_round)
         self._observe("clients.device.TrainingDevice.vote", self._end_vote)
+        self._observe("clients.replica.ModelReplica.measure_best_step", self._end_trial_step)
         self._observe_summed_statistics()
         install_disk_faults(self._prepare_write)
         os.fsync = self._sync_file
@@ -141,6 +142,11 @@ class Simulator(logging.Handler):
         self._crash_if_looping()
         schedule = self._referees[-1].federation.schedule
         if seconds := schedule.step_s + schedule.slow_s.get(device.start.node, 0):
+            SYSTEM.sleep(seconds)
+
+    def _end_trial_step(self, replica: Any, step: object) -> None:
+        name = getattr(SYSTEM.scheduler.process, "name", "")
+        if seconds := self._referees[-1].federation.schedule.slow_s.get(name, 0):
             SYSTEM.sleep(seconds)
 
     def _crash_if_looping(self) -> None:
