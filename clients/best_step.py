@@ -11,6 +11,7 @@ from hierfl.algorithms.adaptive_rate import search_best_step
 from hierfl.algorithms.base import Step
 from hierfl.algorithms.ef_lion import EFLion
 from hierfl.clients.trainer import GradientTrainer
+from hierfl.errors import HierflError
 from hierfl.numerics.accelerator import has_finite_norm, to_host
 
 _DRAW_PURPOSE = "best step"
@@ -43,6 +44,8 @@ def measure_best_step(trainer: GradientTrainer, algorithm: EFLion, at: Step) -> 
         try:
             algorithm.apply(weights, decision, replace(at, lr=np.float32(step)))
             return trainer.try_minibatch(at.draw(_DRAW_PURPOSE))
+        except HierflError:  # a loss may check its input, such as a variance that is now negative
+            return math.inf
         finally:
             weights[:] = start
 

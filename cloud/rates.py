@@ -48,12 +48,13 @@ class RoundRates:
 
     def set_first_rate(self, state: ParentState, best_steps: Sequence[float]) -> None:
         """Choose the first rate from the devices' best steps; without any, take the schedule's."""
-        if not best_steps:
+        if best_steps:
+            state.first_rate = choose_first_rate(self.measured_lr, best_steps)
+            source = f"measured by {format_count(len(best_steps), 'device')}"
+        else:
             state.first_rate = self.schedule.lr
-            return
-        state.first_rate = choose_first_rate(self.measured_lr, best_steps)
-        devices = format_count(len(best_steps), "device")
-        self.show(f"learning rate {state.first_rate:.3g}, measured by {devices}")
+            source = "since no device could measure one"
+        self.show(f"learning rate {state.first_rate:.3g}, {source}")
 
     def record_loss(self, state: ParentState, loss: float) -> None:
         """Add a round's training loss to those that decide the rates of later rounds."""

@@ -73,7 +73,9 @@ def choose_first_rate(lr: float, best_steps: Sequence[float]) -> float:
     [0.004, 0.001, 0.064]
     """
     best = statistics.median_low(best_steps)
-    return min(max(lr, MIN_RATE_SHARE * best), MAX_RATE_SHARE * best)
+    rate = min(max(lr, MIN_RATE_SHARE * best), MAX_RATE_SHARE * best)
+    # No honest search leads beyond these limits.
+    return min(max(rate, math.ldexp(lr, -MAX_DOUBLINGS)), math.ldexp(lr, MAX_DOUBLINGS))
 
 
 def compute_shrink_factor(last_loss: float, loss_sum: float, rounds: int) -> float:

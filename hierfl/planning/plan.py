@@ -286,7 +286,8 @@ def make_lr_schedule(config: Config, steepness: float = 0.0) -> LearningRateSche
 def find_measured_lr(config: Config) -> float:
     """Return the rate around which devices measure; 0 if a resolved configuration measures none."""
     settings = config.algorithm
-    is_measured = settings.adapt_lr and issubclass(load_algorithm_class(settings.name), EFLion)
+    # A device makes the decision of its trial itself, and knows only the decisions of `ef-lion`.
+    is_measured = settings.adapt_lr and load_algorithm_class(settings.name).apply is EFLion.apply
     return (settings.lr or 0.0) if is_measured else 0.0
 
 

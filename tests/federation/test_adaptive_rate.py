@@ -11,9 +11,11 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import log_loss
 
 import hierfl
+from hierfl.algorithms.ef_lion import EFLion
 from hierfl.clients.replica import ModelReplica
 from hierfl.cloud.views.base import View, Waiting
 from hierfl.report.page import render_report
+from tests.federation.distant_answer import DistantAnswer
 from tests.federation.memory_runs import model, run
 
 KNOWN = (
@@ -73,13 +75,35 @@ def test_with_secure_sums_an_edge_learns_only_the_mean_logarithm(tmp_path, monke
     assert [ack for ack in seen if ack[1]] == [(False, [2.05] * 3)]
 
 
-def test_no_device_with_a_privacy_budget_measures(tmp_path, monkeypatch):
-    monkeypatch.setattr(ModelReplica, "measure_best_step", lambda *_: pytest.fail("measured"))
-    run(
-        tmp_path,
-        "privacy={epsilon: 8, delta: 0.001, noise_multiplier: 9}",
-        "algorithm.adapt_lr=true",
-    )
+def test_no_device_with_a_privacy_budget_measures_even_if_it_is_asked(tmp_path, monkeypatch):
+    monkeypatch.setattr("hierfl.cloud.training.find_measured_lr", lambda config: 0.002)
+    monkeypatch.setattr(ModelReplica, "measure_best_step", lambda *_: 1.0)
+    sets = ["algorithm.name=hier-signsgd"]
+    assert first_rate(run(tmp_path / "open", *sets)) == 1 / 16
+    private = run(tmp_path / "private", *sets, "privacy={epsilon: 8, delta: 0.001}")
+    assert first_rate(private) == 0.001
+
+
+class Picky(DistantAnswer):
+    def loss(self, model, batch):
+        if model.weight > 0.1:
+            raise ValueError("the weight is out of range")
+        return super().loss(model, batch)
+
+
+def test_a_step_that_the_loss_refuses_is_too_long(tmp_path):
+    sets = [f"task={__name__}:Picky", place("p9a"), "algorithm.rounds=1"]
+    assert first_rate(run(tmp_path, *KNOWN, *sets)) == 0.064 / 16
+
+
+class WithOwnDecisions(EFLion):
+    def apply(self, weights, decision, at):
+        super().apply(weights, decision, at)
+
+
+def test_an_algorithm_with_decisions_of_its_own_is_not_measured(tmp_path):
+    sets = [f"algorithm.name={__name__}:WithOwnDecisions", place("p9a")]
+    assert first_rate(run(tmp_path, *KNOWN, *sets)) == 0.0015
 
 
 def test_the_trial_leaves_no_trace_in_weights_buffers_or_random_draws(tmp_path):
