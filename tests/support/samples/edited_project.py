@@ -12,6 +12,10 @@ from torch import nn
 
 calls = itertools.count()
 
+def count_gradient(gradient):
+    if next(calls) > MAX_GRADIENTS:
+        threading.Event().wait()
+
 class Net(nn.Module):
     def __init__(self):
         super().__init__()
@@ -19,9 +23,10 @@ class Net(nn.Module):
         self.last = nn.LazyLinear(10)
 
     def forward(self, inputs):
-        if self.training and next(calls) > MAX_GRADIENTS:
-            threading.Event().wait()
-        return self.last(self.first(inputs.flatten(1)).relu())
+        outputs = self.last(self.first(inputs.flatten(1)).relu())
+        if self.training and outputs.requires_grad:
+            outputs.register_hook(count_gradient)
+        return outputs
 """
 
 
