@@ -9,6 +9,7 @@ import torch
 from sklearn.datasets import load_digits
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import log_loss
+from torch import nn
 
 import hierfl
 from hierfl.algorithms.ef_lion import EFLion
@@ -106,8 +107,14 @@ def test_an_algorithm_with_decisions_of_its_own_is_not_measured(tmp_path):
     assert first_rate(run(tmp_path, *KNOWN, *sets)) == 0.0015
 
 
+def build_with_dropout(facts):
+    first = nn.Linear(torch.Size(facts.shape).numel(), 32)
+    layers = nn.BatchNorm1d(32), nn.Dropout(), nn.Linear(32, facts.classes)
+    return nn.Sequential(nn.Flatten(), first, *layers)
+
+
 def test_the_trial_leaves_no_trace_in_weights_buffers_or_random_draws(tmp_path):
-    sets = ["model=tests.federation.test_batch_norm:build_with_dropout", "algorithm.rounds=1"]
+    sets = [f"model={__name__}:build_with_dropout", "algorithm.rounds=1"]
     measured = run(tmp_path / "measured", *sets)
     given = run(tmp_path / "given", *sets, f"algorithm.lr={measured.metrics[0]['lr']}")
     assert model(measured) == model(given)

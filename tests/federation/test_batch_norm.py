@@ -37,12 +37,6 @@ def build_slow():
     return build(0.05)
 
 
-def build_with_dropout(facts):
-    first = nn.Linear(torch.Size(facts.shape).numel(), 32)
-    layers = nn.BatchNorm1d(32), nn.Dropout(), nn.Linear(32, facts.classes)
-    return nn.Sequential(nn.Flatten(), first, *layers)
-
-
 BANDS = (
     f"model={__name__}:build",
     f"data={{dataset: '{__name__}:load_bands', partition: {{kind: own}}}}",
