@@ -6,7 +6,7 @@ import json
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.digest import shared_config_values
-from hierfl.planning.plan import RunPlan
+from hierfl.planning.plan import RunPlan, find_measured_lr
 from hierfl.preflight.memory import measure_state_bytes
 from hierfl.units import format_bytes
 
@@ -47,8 +47,9 @@ def estimate_written_bytes(
         # It also stores its parent's base, and the change that it has not reported.
         tiers["a region"] = (cloud + (2 + len(drift_state)) * vector, child_rounds)
     tiers["the cloud"] = (cloud, config.algorithm.rounds)
-    # The last checkpoint follows the last round.
-    return {tier: size * (rounds + 1) + model for tier, (size, rounds) in tiers.items()}
+    # The last checkpoint follows the last round. A measured rate rewrites the first one.
+    extra = 2 if find_measured_lr(config) else 1
+    return {tier: size * (rounds + extra) + model for tier, (size, rounds) in tiers.items()}
 
 
 def describe_disk_writes(config: Config, plan: RunPlan, personal_parameters: int) -> str:
