@@ -46,7 +46,8 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
 MOMENTS = {
     "within a step": ("east", "hierfl.edge.voting:VotingRound._count_ballot@11:after"),
     "between majority and tally": ("east", "hierfl.numerics.tally:MajorityTally.add@7:before"),
-    "while the cloud writes": ("cloud", "os:fsync@7:before"),
+    # The first seven come before the first base, when a device need not have connected yet.
+    "while the cloud writes": ("cloud", "os:fsync@14:before"),
     "between rounds": ("cloud", "hierfl.cloud.training:CloudTraining._on_round_trained@2:after"),
 }
 VICTIMS = {"device": "east-1", "edge": "east", "cloud": "cloud"}
