@@ -110,7 +110,8 @@ def _board_topology(file: Path) -> None:
 
 
 def _run(folder: Path, **keys: object) -> None:
-    short = {"model": "mlp", "algorithm": {"rounds": 1, "edge_steps": 2}}
+    # Two steps can cancel, and the run then warns of a bias that has not changed.
+    short = {"model": "mlp", "algorithm": {"rounds": 1, "edge_steps": 3}}
     keys = {"data": {"dataset": "digits"}, **short, **keys}
     hierfl.run(keys, runtime="memory", out=folder, progress=False)
 
