@@ -44,7 +44,8 @@ def test_each_gradient_takes_its_time(tmp_path: Path) -> None:
 @pytest.mark.medium
 def test_delays_add_up(tmp_path: Path) -> None:
     result = run(tmp_path, "speeds={'*': 0s}", "links={device: {delay: 1s}, edge: {delay: 10s}}")
-    reports, bases = ROUNDS * (20 + 2 * STEPS), (ROUNDS - 1) * (20 + 2)
+    # The clock starts after the first base, and before its measured rate is sent.
+    reports, bases = ROUNDS * (20 + 2 * STEPS), ROUNDS * (20 + 2)
     assert seconds(result) == pytest.approx(reports + bases, abs=0.2)
 
 
