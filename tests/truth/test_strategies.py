@@ -31,7 +31,8 @@ RESULTS = {
     "own copy": (own.CopySender(server_momentum=0.9), True, [AVERAGED, "other statistics"]),
     "mean": (FedAvg(), True, []),
     "median": (FedMedian(), True, []),
-    "krum": (Krum(), True, []),
+    # Scored by one neighbour, the two nearest of three edges tie, and the replies' order decides.
+    "krum": (Krum(num_malicious_nodes=-1), True, []),
     "lr": (own.RateHalver(), False, ["(lr) has no effect", VOTE]),
     "weight key": (FedAvg(weighted_by_key="rows"), False, ["(rows)", VOTE]),
     "start": (own.OwnStarter(), False, ["does not use its start", VOTE]),
