@@ -185,8 +185,9 @@ class RoundCoordinator:
             size = len(self.base.change) + len(self.base.model)
             max_backlog = min(MAX_QUEUED_BASES, self.recovery_bytes // size)
         members = [child.node_id for child in self.grid.roster if child.member.in_round]
+        only_rate = replace(self.base, buffers=b"", edges=b"")
         messages = chain(
-            self._address_base([node for node in members if node in holders], self.base),
+            self._address_base([node for node in members if node in holders], only_rate),
             self.make_base_messages([node for node in members if node not in holders]),
         )
         self.exchange_messages(messages, timeout, pace, max_backlog)
