@@ -58,8 +58,9 @@ def test_only_the_host_of_an_edge_gets_no_pytorch(tmp_path, monkeypatch):
         needs[paths.venv] = {need.name for need in read_wheel(package.wheel)[1]}
 
     monkeypatch.setattr(RemoteShell, "run_as_root", lambda *_: "")
-    # A new machine has nothing to tell but its folder of the topology.
-    monkeypatch.setattr(RemoteShell, "read_output", lambda *_: "config /etc/hierfl\n")
+    # A new machine has nothing to tell but its folder of the topology, and its Python.
+    answer = "config /etc/hierfl\ncreate 3.14 /usr/bin/python3\n"
+    monkeypatch.setattr(RemoteShell, "read_output", lambda *_: answer)
     monkeypatch.setattr(apply, "install_package", install)
     config = CONFIG.model_copy(
         update={"edges": (CONFIG.edges[0].model_copy(update={"address": "127.0.0.1:4701"}),)}
