@@ -54,7 +54,7 @@ def test_no_source_file_is_left_out():
 def test_only_the_host_of_an_edge_gets_no_pytorch(tmp_path, monkeypatch):
     needs = {}
 
-    def install(remote, paths, package, report):
+    def install(remote, paths, package, *others):
         needs[paths.venv] = {need.name for need in read_wheel(package.wheel)[1]}
 
     monkeypatch.setattr(RemoteShell, "run_as_root", lambda *_: "")
