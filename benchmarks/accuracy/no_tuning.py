@@ -29,7 +29,7 @@ from benchmarks.accuracy.unlike_problems import (
     DEVICES,
     KEPT_BACK,
     PROBLEMS,
-    Problem,
+    TrainingProblem,
     compute_loss,
     train_with_adamw,
 )
@@ -58,7 +58,7 @@ class ProblemTask(hierfl.Task):
     """The problem that the topology's `name` numbers."""
 
     @property
-    def problem(self) -> Problem:
+    def problem(self) -> TrainingProblem:
         """The model and the data."""
         return [*PROBLEMS.values()][int(self.config.name.removeprefix("problem-"))]
 
@@ -81,7 +81,7 @@ class ProblemTask(hierfl.Task):
         return {"examples": len(batch[0]), "loss": len(batch[0]) * self.loss(model, batch)}
 
 
-def score_model(problem: Problem, model: nn.Module) -> Result:
+def score_model(problem: TrainingProblem, model: nn.Module) -> Result:
     """Return the held-out loss, and the accuracy or r2 in percent."""
     inputs, targets = problem.load()[1]
     with torch.no_grad():

@@ -27,7 +27,7 @@ DEVICES = 4
 
 
 @dataclass(frozen=True)
-class Problem:
+class TrainingProblem:
     """A model and its data.
 
     Attributes:
@@ -291,27 +291,29 @@ def build_resnet() -> nn.Module:
 
 
 CHOSEN_ON = {
-    "MLP, 300 digits": Problem(partial(build_mlp, 64, 256, 256, 10), partial(load_digits, 300)),
-    "fine-tuning, 100 digits": Problem(build_digit_reader, load_new_digits),
-    "logistic regression": Problem(partial(build_mlp, 6, 2), load_rare_outcome),
-    "small weights": Problem(build_sine_network, load_field),
-    "unscaled targets": Problem(
+    "MLP, 300 digits": TrainingProblem(
+        partial(build_mlp, 64, 256, 256, 10), partial(load_digits, 300)
+    ),
+    "fine-tuning, 100 digits": TrainingProblem(build_digit_reader, load_new_digits),
+    "logistic regression": TrainingProblem(partial(build_mlp, 6, 2), load_rare_outcome),
+    "small weights": TrainingProblem(build_sine_network, load_field),
+    "unscaled targets": TrainingProblem(
         partial(build_mlp, 10, 64, 64, 1), partial(load_friedman, 4000, 10, 1000)
     ),
-    "regression, 200 rows": Problem(
+    "regression, 200 rows": TrainingProblem(
         partial(build_mlp, 10, 64, 64, 1), partial(load_friedman, 200, 1, 0)
     ),
-    "CNN, 10,000 pictures": Problem(build_cnn, partial(load_clothes, 10_000), 32, 0.6),
+    "CNN, 10,000 pictures": TrainingProblem(build_cnn, partial(load_clothes, 10_000), 32, 0.6),
 }
 
 KEPT_BACK = {
-    "CNN, 600 pictures": Problem(build_cnn, partial(load_clothes, 600), 32),
-    "LoRA, 400 pictures": Problem(build_lora_reader, load_dim_clothes, 32),
-    "transformer": Problem(TextModel, load_text, 8),
-    "GRU": Problem(RowReader, partial(load_digits, 1200), 32),
-    "ResNet with BatchNorm": Problem(build_resnet, partial(load_clothes, 10_000), 16, 0.8),
-    "linear regression": Problem(partial(build_mlp, 10, 1), load_diabetes),
-    "unscaled inputs": Problem(partial(build_mlp, 30, 64, 2), load_tumours),
+    "CNN, 600 pictures": TrainingProblem(build_cnn, partial(load_clothes, 600), 32),
+    "LoRA, 400 pictures": TrainingProblem(build_lora_reader, load_dim_clothes, 32),
+    "transformer": TrainingProblem(TextModel, load_text, 8),
+    "GRU": TrainingProblem(RowReader, partial(load_digits, 1200), 32),
+    "ResNet with BatchNorm": TrainingProblem(build_resnet, partial(load_clothes, 10_000), 16, 0.8),
+    "linear regression": TrainingProblem(partial(build_mlp, 10, 1), load_diabetes),
+    "unscaled inputs": TrainingProblem(partial(build_mlp, 30, 64, 2), load_tumours),
 }
 
 PROBLEMS = CHOSEN_ON | KEPT_BACK
