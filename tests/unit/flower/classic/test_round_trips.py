@@ -78,10 +78,16 @@ def test_a_pushed_reply_brings_the_usage_for_nodes_csv(tree):
 
 
 def test_a_malformed_push_is_one_failure(tree, monkeypatch):
+    pack = session_relay.SessionRelay._pack_replies
+
+    def spoil_push(relay, replies):
+        # The edge may answer the bundle after the client has its instruction. That has no replies.
+        return RecordDict() if replies else pack(relay, replies)
+
     client = tree.join()
     future, _ = client.ask()
     with monkeypatch.context() as patch:
-        patch.setattr(session_relay.SessionRelay, "_pack_replies", lambda *_: RecordDict())
+        patch.setattr(session_relay.SessionRelay, "_pack_replies", spoil_push)
         client.answer()
         assert future.result(LIMIT_S).status.code != fl.Code.OK
     assert client.exchange() == (FIT, RESULT)
