@@ -31,25 +31,25 @@ class RoundRates:
 
     Attributes:
         schedule: the rates without a measurement, and the number of rounds.
-        measured_lr: the rate around which devices search; 0: `schedule` is not adapted.
+        search_lr: the rate around which devices search; 0: `schedule` is not adapted.
         recorded: in a replay, the run's rates by round. Timing may have decided who measured.
         show: receives the line that tells the user the first rate.
     """
 
     schedule: LearningRateSchedule
-    measured_lr: float = 0.0
+    search_lr: float = 0.0
     recorded: Mapping[int, float] = field(default_factory=dict)
     show: Callable[[str], None] = lambda line: None
 
     def needs_measurement(self, state: ParentState) -> bool:
         """Return whether devices must measure their best steps before the state's round."""
         is_known = state.first_rate or state.round in self.recorded
-        return bool(self.measured_lr) and state.round == 1 and not is_known
+        return bool(self.search_lr) and state.round == 1 and not is_known
 
     def set_first_rate(self, state: ParentState, best_steps: Sequence[float]) -> None:
         """Choose the first rate from the devices' best steps; without any, take the schedule's."""
         if best_steps:
-            state.first_rate = choose_first_rate(self.measured_lr, best_steps)
+            state.first_rate = choose_first_rate(self.search_lr, best_steps)
             source = f"measured by {format_count(len(best_steps), 'device')}"
         else:
             state.first_rate = self.schedule.lr
@@ -64,7 +64,7 @@ class RoundRates:
         """Return the learning rate of the state's round."""
         if state.round in self.recorded:
             return np.float32(self.recorded[state.round])
-        if not (self.measured_lr and state.first_rate):
+        if not (self.search_lr and state.first_rate):
             return self.schedule.compute_rate(state.round)
         lr = state.first_rate
         if (last := state.last_result) is not None:

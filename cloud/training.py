@@ -38,7 +38,7 @@ from hierfl.link.base_grid import BaseGrid
 from hierfl.link.memory_grid import MemoryGrid
 from hierfl.link.traffic import FaultCounts
 from hierfl.numerics.accelerator import to_host
-from hierfl.planning.plan import collect_config_notes, find_measured_lr, make_lr_schedule
+from hierfl.planning.plan import collect_config_notes, find_search_lr, make_lr_schedule
 from hierfl.preflight.run_config import describe_unused_run_config
 from hierfl.protocol.sample_weights import SampleWeights
 from hierfl.rounds.aggregation import Aggregation, WeightedMean
@@ -137,7 +137,7 @@ class CloudTraining:
             self._rounds,
             RoundRates(
                 make_lr_schedule(config, initial.model.steepness),
-                find_measured_lr(config),
+                find_search_lr(config),
                 grid.rates if isinstance(grid, GridWithRates) else {},
                 lambda line: view.handle(Waiting(line)),
             ),

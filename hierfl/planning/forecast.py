@@ -16,7 +16,7 @@ from hierfl.config import Config
 from hierfl.config.tree import InnerNode
 from hierfl.numerics.client_sampling import count_participants
 from hierfl.planning.ballot_sums import count_masked_ballot_bytes
-from hierfl.planning.plan import RunPlan, count_exact_bases, find_measured_lr
+from hierfl.planning.plan import RunPlan, count_exact_bases, find_search_lr
 
 
 @dataclass(frozen=True)
@@ -202,7 +202,7 @@ class _PayloadForecaster:
         if config.is_masked and sent_buffers:
             sent_buffers = 2 * sent_buffers + 8  # 64 bits for each value, and for their weight
         first_base = sizes.buffers if config.start_from is None else sizes.whole_model
-        if find_measured_lr(config):  # the base comes again with its rate, as a hash and buffers
+        if find_search_lr(config):  # the base comes again with its rate, as a hash and buffers
             first_base += sizes.buffers
         votes, decisions = self._count_step_payloads()
         common_scales = 0

@@ -283,7 +283,7 @@ def make_lr_schedule(config: Config, steepness: float = 0.0) -> LearningRateSche
     return LearningRateSchedule(settings.schedule, lr, settings.rounds, settings.warmup)
 
 
-def find_measured_lr(config: Config) -> float:
+def find_search_lr(config: Config) -> float:
     """Return the rate around which devices measure; 0 if a resolved configuration measures none."""
     settings = config.algorithm
     # A device makes the decision of its trial itself, and knows only the decisions of `ef-lion`.
@@ -430,7 +430,7 @@ def describe_lr_adjustment(config: Config, steepness: float) -> str:
         config: the resolved configuration.
         steepness: see `make_lr_schedule`.
     """
-    if find_measured_lr(config):
+    if find_search_lr(config):
         return ""
     algorithm_type = load_algorithm_class(config.algorithm.name)
     settings = config.algorithm

@@ -30,7 +30,7 @@ from hierfl.planning.network import describe_device_bytes
 from hierfl.planning.plan import (
     check_runtime,
     collect_config_notes,
-    find_measured_lr,
+    find_search_lr,
     make_lr_schedule,
     make_plan,
     takes_even_steps,
@@ -187,7 +187,7 @@ def _suggest_lower_lr(config: Config, trainer: DeviceTrainer, lr: float) -> str:
     settings = config.algorithm
     if ":" not in config.task or not takes_even_steps(config, load_algorithm_class(settings.name)):
         return ""
-    if find_measured_lr(config):  # the run does not use `lr`
+    if find_search_lr(config):  # the run does not use `lr`
         return ""
     steps = settings.rounds * settings.edge_steps
     rates = (float(f"{lr / 2**halvings:.1e}") for halvings in range(MAX_LR_HALVINGS))
@@ -257,7 +257,7 @@ def print_config_summary(
     settings = config.algorithm
     steepness = dry_run_result.model.steepness
     lr = make_lr_schedule(config, steepness).lr
-    rate = "measured lr" if find_measured_lr(config) else f"lr {lr:g}"
+    rate = "measured lr" if find_search_lr(config) else f"lr {lr:g}"
     console = make_console(file)
 
     def print_line(line: str) -> None:

@@ -6,7 +6,7 @@ import json
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.digest import shared_config_values
-from hierfl.planning.plan import RunPlan, find_measured_lr
+from hierfl.planning.plan import RunPlan, find_search_lr
 from hierfl.preflight.memory import measure_state_bytes
 from hierfl.units import format_bytes
 
@@ -48,7 +48,7 @@ def estimate_written_bytes(
         tiers["a region"] = (cloud + (2 + len(drift_state)) * vector, child_rounds)
     tiers["the cloud"] = (cloud, config.algorithm.rounds)
     # The last checkpoint follows the last round. A measured rate rewrites the first one.
-    extra = 2 if find_measured_lr(config) else 1
+    extra = 2 if find_search_lr(config) else 1
     return {tier: size * (rounds + extra) + model for tier, (size, rounds) in tiers.items()}
 
 

@@ -78,7 +78,7 @@ def test_with_secure_sums_an_edge_learns_only_the_mean_logarithm(tmp_path, monke
 
 def test_no_device_with_a_privacy_budget_measures_even_if_it_is_asked(tmp_path, monkeypatch):
     pytest.importorskip("dp_accounting")
-    monkeypatch.setattr("hierfl.cloud.training.find_measured_lr", lambda config: 0.002)
+    monkeypatch.setattr("hierfl.cloud.training.find_search_lr", lambda config: 0.002)
     monkeypatch.setattr(ModelReplica, "measure_best_step", lambda *_: 1.0)
     sets = ["algorithm.name=hier-signsgd"]
     assert first_rate(run(tmp_path / "open", *sets)) == 1 / 16
