@@ -120,6 +120,8 @@ def make_topology(problem: Problem, folder: Path, boards: Sequence[str] = ()) ->
         "data.dataset": problem.get_reader_keys(),
         "algorithm.lr": LEARNING_RATES[case["algorithm"]],
     }
+    if case["algorithm"] == "ef-muon" and case["overlap"] == "off":  # as without an `lr`
+        dotted["algorithm.adapt_lr"] = True
     if problem.task == "reconstruction":
         dotted["model"] = {"autoencoder": {"hidden": [32]}}
         dotted["algorithm.lr"] *= _choose_reconstruction_rate_factor(problem)
