@@ -117,3 +117,9 @@ def test_a_device_that_can_be_the_only_voter_of_a_round_is_refused():
 @pytest.mark.parametrize("keys", [{"standardize": "device"}, {"options": {"aggregation": "mean"}}])
 def test_the_remedies_are_accepted(keys):
     assert perform_dry_run(make_topology(1e6, ["a", "b", "cd"], **keys).config).trainer
+
+
+@pytest.mark.medium
+@allow_warnings("times larger")
+def test_inputs_just_below_the_limit_are_accepted():
+    assert perform_dry_run(make_topology(290, ["a", "b", "cd"]).config).trainer
