@@ -600,7 +600,9 @@ class RoundRunner:
             recovery_bytes=4 * algorithm.layout.d,
             is_region_model=self.node != CLOUD,
         )
-        children.distribute_base(self.timeout, self._paces, children.base.is_final, self._holders)
+        # A region that has missed the first round's rate goes on with a later base.
+        holders = self._holders if round_ == 1 else frozenset()
+        children.distribute_base(self.timeout, self._paces, children.base.is_final, holders)
         self._holders = frozenset(children.acks if measures_step else ())
         for node_id, ack in children.acks.items():
             name = self.grid.names[node_id]

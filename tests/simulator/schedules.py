@@ -159,12 +159,20 @@ def _draw_long_schedule(seed: int) -> Schedule:
     return replace(schedule, faults=faults)
 
 
+# The measured rate is some 500 times this one, so a lost measurement changes the hash.
+_MEASURING_ALGORITHM = {
+    "name": "ef-muon",
+    "lr": 1e-4,
+    "adapt_lr": True,
+    "batch_size": 4,
+    "edge_steps": 3,
+}
+
+
 def _draw_rate_schedule(seed: int) -> Schedule:
     """Return a run with `adapt_lr` whose nodes fail around its first base, or a round later."""
     draw = random.Random(seed)
     edges = [make_edge("east", 2), make_edge("west", 1)]
-    # The measured rate is some 500 times this one, so a lost measurement changes the hash.
-    algorithm = {"name": "ef-muon", "lr": 1e-4, "adapt_lr": True, "batch_size": 4, "edge_steps": 3}
     features = [
         {},
         {"edges": [{"name": "region", "edges": edges, "rounds": 2}]},
@@ -173,7 +181,7 @@ def _draw_rate_schedule(seed: int) -> Schedule:
         {"edges": [make_edge("east", 3)], "quorum": _LATE_BALLOTS},
         {"failover": {"after": 10}},
     ][seed % 6]
-    topology = {"edges": edges, "algorithm": algorithm, **features}
+    topology = {"edges": edges, "algorithm": _MEASURING_ALGORITHM, **features}
     nodes = ["cloud", *(child for child, _ in iter_links("cloud", topology))]
     kind = draw.choice(["power cut", "kill"])
     after_round = draw.choice([0, 0, 0, 1])
@@ -479,6 +487,21 @@ NAMED_SCHEDULES = {
         f"all-lose-power-while-{node}-syncs": _make_slow_card(node, True)
         for node in ("cloud", "east", "e1")
     },
+    "region-misses-the-measured-rate": Schedule(
+        {
+            "edges": [
+                {"name": "region", "rounds": 1, "edges": [make_edge("east", 2)]},
+                make_edge("west", 1),
+            ],
+            "algorithm": _MEASURING_ALGORITHM,
+            "quorum": {"edges": 0.5},
+        },
+        [Fault("pause", "region", 14, 0, 5.5)],
+        seed=1,
+        is_deployed=True,
+        slow_s={"w1": 3},
+        rounds=4,
+    ),
     "resting-device-loses-power": _make_slow_card("e1", False, participation=0.5),
     "late-cloud": _make_late_cloud(data={"partition": {"kind": "iid"}}),
     "late-cloud-with-own-data": _make_late_cloud(),
