@@ -46,8 +46,9 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> str:
 MOMENTS = {
     "within a step": ("east", "hierfl.edge.voting:VotingRound._count_ballot@11:after"),
     "between majority and tally": ("east", "hierfl.numerics.tally:MajorityTally.add@7:before"),
-    # The first seven come before the first base, when a device need not have connected yet.
-    "while the cloud writes": ("cloud", "os:fsync@14:before"),
+    # The eighth stores the measured rate. Before it, a device need not have connected yet; later
+    # ones may come from the thread that evaluates, which the rounds do not wait for.
+    "while the cloud writes": ("cloud", "os:fsync@8:before"),
     "between rounds": ("cloud", "hierfl.cloud.training:CloudTraining._on_round_trained@2:after"),
 }
 VICTIMS = {"device": "east-1", "edge": "east", "cloud": "cloud"}
