@@ -101,7 +101,7 @@ def make_config(*sets):
 @pytest.mark.parametrize("task", ["Named", "named"])
 @pytest.mark.parametrize("data", [[], [OWN, "data.dataset=study_code:by_role"]])
 def test_each_device_keeps_what_its_load_has_noted(run, task, data):
-    _, seen = run(f"task=study_code:{task}", *data)
+    _, seen = run(f"task=study_code:{task}", "algorithm.adapt_lr=false", *data)
     assert seen.count("a-0") == seen.count("a-1") == 3  # a trial batch and two steps
 
 
