@@ -70,6 +70,9 @@ class PersonalOptimizer:
     Args:
         model: the model.
         algorithm: the federation's algorithm, whose class and settings are reused.
+
+    Attributes:
+        algorithm: that algorithm for the personal parameters.
     """
 
     def __init__(self, model: GradientModel, algorithm: Algorithm) -> None:
@@ -81,10 +84,10 @@ class PersonalOptimizer:
             kind for kind, summed in SECURE_SUM_VARIANTS.items() if isinstance(algorithm, summed)
         )
         self._model = model
-        self._algorithm = next(plain, type(algorithm))(model.personal_layout, local_settings)
+        self.algorithm = next(plain, type(algorithm))(model.personal_layout, local_settings)
         self._steps = algorithm.settings.steps
-        self._device_state = self._algorithm.device_state()
-        self._edge_state = self._algorithm.edge_state()
+        self._device_state = self.algorithm.device_state()
+        self._edge_state = self.algorithm.edge_state()
 
     @property
     def has_finite_gradient(self) -> bool:
@@ -98,7 +101,7 @@ class PersonalOptimizer:
         nothing.
         """
         local_step = self._to_local_step(at)
-        algorithm = self._algorithm
+        algorithm = self.algorithm
         weights = self._model.personal()
         gradient = self._model.personal_gradient()
         settings = algorithm.settings
@@ -118,7 +121,7 @@ class PersonalOptimizer:
 
     def restart(self) -> None:
         """Forget earlier gradients; see `Algorithm.restart_optimizer`."""
-        self._algorithm.restart_optimizer(self._device_state)
+        self.algorithm.restart_optimizer(self._device_state)
 
     def _to_local_step(self, at: Step) -> Step:
         round_ = (at.round - 1) * self._steps + at.step

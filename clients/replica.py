@@ -295,7 +295,8 @@ class ModelReplica(BaseReplica):
     def measure_best_step(self, at: Step) -> float | None:
         if not isinstance(self._algorithm, EFLion):
             return None
-        return measure_best_step(self.trainer, self._algorithm, at)
+        personal_algorithm = self._personal.algorithm if self._personal else None
+        return measure_best_step(self.trainer, self._algorithm, personal_algorithm, at)
 
     @override
     def use_common_statistics(self, at: Step) -> AbstractContextManager[None]:

@@ -108,14 +108,34 @@ def test_an_algorithm_with_decisions_of_its_own_is_not_measured(tmp_path):
     assert first_rate(run(tmp_path, *KNOWN, *sets)) == 0.0015
 
 
+class SplitAnswer(DistantAnswer):
+    """The answer is the sum of two weights, so each has to move half of the distance."""
+
+    def build(self, facts):
+        model = nn.Linear(1, 1)
+        nn.init.zeros_(model.weight)
+        nn.init.zeros_(model.bias)
+        return model
+
+    def loss(self, model, batch):
+        return (model.weight + model.bias - batch[0]).square().mean()
+
+
+@pytest.mark.parametrize("personal", ["[]", "[bias]"])
+def test_personal_parameters_take_the_trial_step_too(tmp_path, personal):
+    sets = [f"task={__name__}:SplitAnswer", place("p9a"), f"personal={personal}"]
+    assert first_rate(run(tmp_path, *KNOWN, *sets, "algorithm.rounds=1")) == 0.004 * 2**4
+
+
 def build_with_dropout(facts):
     first = nn.Linear(torch.Size(facts.shape).numel(), 32)
     layers = nn.BatchNorm1d(32), nn.Dropout(), nn.Linear(32, facts.classes)
     return nn.Sequential(nn.Flatten(), first, *layers)
 
 
-def test_the_trial_leaves_no_trace_in_weights_buffers_or_random_draws(tmp_path):
-    sets = [f"model={__name__}:build_with_dropout", "algorithm.rounds=1"]
+@pytest.mark.parametrize("personal", ["[]", "['4.*']"])
+def test_the_trial_leaves_no_trace_in_weights_buffers_or_random_draws(tmp_path, personal):
+    sets = [f"model={__name__}:build_with_dropout", "algorithm.rounds=1", f"personal={personal}"]
     measured = run(tmp_path / "measured", *sets)
     given = run(tmp_path / "given", *sets, f"algorithm.lr={measured.metrics[0]['lr']}")
     assert model(measured) == model(given)
