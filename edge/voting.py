@@ -28,6 +28,7 @@ import numpy as np
 
 from hierfl.algorithms.base import Algorithm, State, Step
 from hierfl.algorithms.late_ballots import LateBallotWeights
+from hierfl.algorithms.outliers import find_outlying_buffers
 from hierfl.checkpoint.sync_rule import are_steps_named
 from hierfl.config import Config
 from hierfl.edge.journal import DecisionJournal
@@ -366,6 +367,8 @@ class VotingRound:
         given = [
             (voter.buffers, examples) for voter, examples in voters if voter.buffers is not None
         ]
+        is_outlier = find_outlying_buffers([buffers for buffers, _ in given])
+        given = [pair for position, pair in enumerate(given) if not is_outlier[position]]
         if not (total := sum(examples for _, examples in given)):
             return self._buffers
         mean = np.zeros_like(self._buffers)

@@ -10,6 +10,9 @@ one of two devices can be an outlier. An honest device can exceed the usual size
 
 An outlier gets the usual size, since at the limit it would still drown all other devices. It keeps
 at most that size for the rest of the round, while its residual decays.
+
+BatchNorm hides such inputs from the gradient, but not from its statistics. So an edge also leaves a
+device with outlying buffers out of their mean.
 """
 
 from __future__ import annotations
@@ -27,6 +30,33 @@ MAX_SUM_RATIO = 4.0
 
 MIN_USUAL_SIZE = 0.1
 """About the largest gradient of an untrained model on scaled data."""
+
+MAX_BUFFER_RATIO = MAX_SIZE_RATIO**2
+"""The same for a buffer, such as BatchNorm's variance, which grows with the inputs' square."""
+
+
+def find_outlying_buffers(buffers: Sequence[np.ndarray]) -> list[bool]:
+    """Return for each device whether one of its buffers' values would drown the others' in a mean.
+
+    A value's usual size is the lower median over the devices, and at least 1.
+
+    Args:
+        buffers: float32[b] for each device.
+
+    >>> find_outlying_buffers([np.array(values) for values in ([0, 5e4], [9e3, 1e8], [2e4, 5e4])])
+    [False, False, False]
+    >>> find_outlying_buffers([np.array([0.1, 30]), np.array([-2e4, 30])])
+    [False, True]
+    """
+    peaks = np.zeros(len(buffers[0]) if buffers else 0, np.float32)
+    for values in buffers:
+        np.maximum(peaks, np.abs(values), out=peaks)
+    suspect = peaks > MAX_BUFFER_RATIO  # usually none, so that no median is needed
+    if not suspect.any():
+        return [False] * len(buffers)
+    sizes = np.abs([values[suspect] for values in buffers])
+    usual = np.maximum(np.quantile(sizes, 0.5, axis=0, method="lower"), 1)
+    return [bool(row.any()) for row in sizes / MAX_BUFFER_RATIO > usual]
 
 
 class OutlierLimiter:

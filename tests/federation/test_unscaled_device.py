@@ -71,9 +71,9 @@ def load(partition_id, num_partitions, factor):
     return (scaled, targets[own]), (inputs[1400:], targets[1400:])
 
 
-def make_topology(factor, clusters, standardize=None, **algorithm):
+def make_topology(factor, clusters, standardize=None, model="mlp", **algorithm):
     return hierfl.Topology(
-        model="mlp",
+        model=model,
         data={
             "dataset": {"name": f"{__name__}:load", "options": {"factor": factor}},
             "partition": {"kind": "own"},
@@ -94,6 +94,22 @@ def test_the_model_is_about_as_accurate_as_without_the_fault(tmp_path):
     healthy = train(tmp_path / "healthy", 1, ["abcd"]).summary["accuracy"]
     for factor in (1e4, 1e6):
         assert train(tmp_path / str(factor), factor, ["abcd"]).summary["accuracy"] > healthy - 0.04
+
+
+def build_with_batch_norm():
+    layers = torch.nn.Linear(64, 32), torch.nn.BatchNorm1d(32), torch.nn.ReLU()
+    return torch.nn.Sequential(*layers, torch.nn.Linear(32, 10))
+
+
+@pytest.mark.medium
+@allow_warnings("times larger")
+def test_the_statistics_of_batch_norm_are_those_of_the_other_devices(tmp_path):
+    keys = {"model": f"{__name__}:build_with_batch_norm"}
+    healthy = train(tmp_path / "healthy", 1, ["abcd"], **keys).summary["accuracy"]
+    for factor in (1e4, 1e6):
+        unscaled = train(tmp_path / str(factor), factor, ["abcd"], **keys)
+        assert unscaled.summary["accuracy"] > healthy - 0.04
+        assert unscaled.model()[1].running_var.max() < 100
 
 
 @pytest.mark.medium
