@@ -62,9 +62,14 @@ def make_inner_node(
     return cluster
 
 
-def make_inner_node_app(node: AnyInnerNode) -> ClientApp:
-    """Return the ClientApp that passes the parent's models and round requests to a node."""
-    app = make_base_app(node)
+def make_inner_node_app(
+    node: AnyInnerNode, before_ack: Callable[[], None] = lambda: None
+) -> ClientApp:
+    """Return the ClientApp that passes the parent's models and round requests to a node.
+
+    See `make_base_app` for `before_ack`.
+    """
+    app = make_base_app(node, before_ack=before_ack)
 
     @app.train("round")
     def round_(message: Message, context: Context) -> Message:

@@ -144,9 +144,8 @@ class EdgeProcess(EdgeShell):
             self._resources.enter_context(ThreadExecutor(self._grid)),
         )
         node = self._node
-        self._link_to_parent(
-            make_inner_node_app(node), loop, lambda: node.abstaining, lambda: node.position
-        )
+        app = make_inner_node_app(node, self._report_presence)
+        self._link_to_parent(app, loop, lambda: node.abstaining, lambda: node.position)
         if self._host is not None and isinstance(self._node, EdgeCluster):
             self._node.on_disk_failure = partial(loop.call, self._host.release_for_good)
         keep_freed_memory()
@@ -187,6 +186,10 @@ class EdgeProcess(EdgeShell):
         if self._tells_late_children:
             weights = self._model_folder / RunFiles.WEIGHTS
             hand_out_model(self._config, self._name, weights, lacking)
+
+    def _report_presence(self) -> None:
+        # The periodic report could name the first devices after the training has begun.
+        self._presence.report_if_changed()
 
     def _enrol(self, loop: LinkLoop) -> None:
         """Enrol with the children; if the run is already over, only fetch its model."""

@@ -145,8 +145,6 @@ class EdgeShell(ABC):
         except RunFailed:
             if not self._is_interrupted:  # otherwise the client knows how the run has ended
                 raise
-        # Otherwise the first children could be reported after the training has begun, as newcomers.
-        self._presence.report_if_changed()
 
     def _handle_news(self, news: LinkNews) -> None:
         """Handle a change of the link to the parent, in the event loop: a round may be stuck."""

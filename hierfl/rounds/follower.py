@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Container
+from collections.abc import Callable, Container
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -54,9 +54,14 @@ class BaseReceiver(Protocol):
 
 
 def make_base_app(
-    node: BaseReceiver, compute_lock: AbstractContextManager[object] = NO_LOCK
+    node: BaseReceiver,
+    compute_lock: AbstractContextManager[object] = NO_LOCK,
+    before_ack: Callable[[], None] = lambda: None,
 ) -> ClientApp:
-    """Return a ClientApp that passes each round's starting model to `node` under `compute_lock`."""
+    """Return a ClientApp that passes each round's starting model to `node` under `compute_lock`.
+
+    It calls `before_ack` when the node has the model, and before the parent learns that.
+    """
     app = ClientApp()
 
     @app.train("base")
@@ -64,9 +69,11 @@ def make_base_app(
         content = from_record_dict(Base, message.content)
         with compute_lock:
             try:
-                return make_reply(message, node.apply_base(parse_round(message), content))
+                ack = node.apply_base(parse_round(message), content)
             except TooFewMembers as error:
                 return make_reply(message, AbsenceReply(error.message))
+            before_ack()
+            return make_reply(message, ack)
 
     return app
 
