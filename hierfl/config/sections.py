@@ -143,7 +143,7 @@ class Algorithm(ConfigSection):
         lr: the learning rate; null: the algorithm's default.
         adapt_lr: with `ef-muon` and `ef-lion`, whether devices measure the first rate, and steps
             shrink once the samples are fitted; with other algorithms, whether the cloud lowers `lr`
-            for a steep model; null: true unless `lr` is set.
+            for a steep model; null: true unless `lr` or `overlap` is set.
         schedule: how the learning rate falls: `cosine`, `linear`, `step`, `constant`, or a function
             of your own, `module:function`.
         momentum: beta in the moving average m = beta m + (1 - beta) g of the gradients g.

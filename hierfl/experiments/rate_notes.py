@@ -8,7 +8,7 @@ from contextlib import suppress
 from hierfl.algorithms import load_algorithm_class
 from hierfl.config import Config
 from hierfl.experiments.trials import ExperimentTrial
-from hierfl.planning.plan import get_default_lr
+from hierfl.planning.plan import get_default_lr, is_rate_measurable
 
 RATE_KEY = "algorithm.lr"
 
@@ -30,7 +30,9 @@ def describe_untuned_rates(trials: Sequence[ExperimentTrial]) -> list[str]:
 
 def _has_default_rate(config: Config) -> bool:
     default = get_default_lr(config, load_algorithm_class(config.algorithm.name))
-    return config.algorithm.lr in (None, default)
+    # Where the default is to measure the rate, a fixed one is the user's choice.
+    is_fixed_by_user = not config.algorithm.adapt_lr and is_rate_measurable(config)
+    return config.algorithm.lr is None or (config.algorithm.lr == default and not is_fixed_by_user)
 
 
 def describe_rate_at_grid_end(

@@ -286,9 +286,14 @@ def make_lr_schedule(config: Config, steepness: float = 0.0) -> LearningRateSche
 def find_search_lr(config: Config) -> float:
     """Return the rate around which devices measure; 0 if a resolved configuration measures none."""
     settings = config.algorithm
+    return (settings.lr or 0.0) if settings.adapt_lr and is_rate_measurable(config) else 0.0
+
+
+def is_rate_measurable(config: Config) -> bool:
+    """Return whether `algorithm.adapt_lr` would let the devices measure the first rate."""
     # A device makes the decision of its trial itself, and knows only the decisions of `ef-lion`.
-    is_measured = settings.adapt_lr and load_algorithm_class(settings.name).apply is EFLion.apply
-    return (settings.lr or 0.0) if is_measured else 0.0
+    is_known = load_algorithm_class(config.algorithm.name).apply is EFLion.apply
+    return is_known and not config.overlap.rounds
 
 
 def resolve_config(config: Config) -> Config:

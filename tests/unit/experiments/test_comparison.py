@@ -409,11 +409,11 @@ def test_the_metric_of_the_topology_is_in_the_table(tmp_path: Path) -> None:
         ((0.003, 0.5), ["At an untuned default learning rate: hier-sgd"]),
         ((0.003, 0.003), ["All algorithms have the same learning rate"]),
         ((0.003, 1.0), []),
+        ((0.0015, 1.0), []),  # the default would measure the rate
+        (("null", 1.0), ["At an untuned default learning rate: ef-lion"]),
     ],
 )
-def test_the_table_names_untuned_rates(
-    tmp_path: Path, rates: tuple[float, float], notes: list[str]
-) -> None:
+def test_the_table_names_untuned_rates(tmp_path: Path, rates: tuple, notes: list[str]) -> None:
     trials = [
         ended(tmp_path, name, [f"algorithm.name={name}", f"algorithm.lr={lr}"], accuracy=0.5)
         for name, lr in zip(("ef-lion", "hier-sgd"), rates, strict=True)
