@@ -1,15 +1,15 @@
 """Measures the time until the demo's CNN is good on a shelf of small computers.
 
-    sudo chrt --rr 2 .venv/bin/python -m benchmarks.time_to_score [--headline] [--out FOLDER]
+    sudo chrt --rr 2 .venv/bin/python -m benchmarks.time_to_score [--headline] [--search]
 
-1. Echoes check the links. Short real runs measure this machine's speed, and FedAvg's rounds.
-2. Two workers search FedAvg's settings on held-out samples, without a network.
+1. Echoes check the links. A short real run measures this machine's speed.
+2. With `--search`, two workers search FedAvg's settings on held-out samples, without a network.
 3. With three other seeds, the methods run in turn, with a process for each node.
 4. The tables are printed, and time-to-score.png is drawn.
 
-It needs Linux, Fashion-MNIST, and two idle cores for about 45 minutes. `chrt` keeps other programs
-from delaying the nodes; a run that is late is repeated. The same command goes on with the
-missing results, or prints the tables again.
+It needs Linux, Fashion-MNIST, and two idle cores for about 25 minutes, or 45 with the search.
+`chrt` keeps other programs from delaying the nodes; a run that is late is repeated. The same
+command goes on with the missing results, or prints the tables again.
 """
 
 from __future__ import annotations
@@ -58,26 +58,21 @@ def measure_link(name: str) -> Result:
     }
 
 
-def choose_recipes(out: Path, rows: Sequence[Row]) -> list[Recipe]:
-    """Search the settings of one row after the other."""
-    return [Study(out).choose_recipe(row) for row in rows]
+def choose_recipes(study: Study, rows: Sequence[Row]) -> list[Recipe]:
+    """Choose the settings of one row after the other."""
+    return [study.choose_recipe(row) for row in rows]
 
 
-def measure_learning(out: Path, recipe: Recipe, seed: int) -> None:
-    """Train a recipe without a network."""
-    Study(out).measure_learning(recipe, seed)
-
-
-def train_without_network(rows: Sequence[Row], out: Path) -> None:
-    """Search the rows' settings, and find out what those without late ballots learn."""
+def train_without_network(study: Study, rows: Sequence[Row]) -> None:
+    """Choose the rows' settings, and find out what those without late ballots learn."""
     # Similar searches share their trials, so they follow each other in one worker.
-    similar_rows: dict[tuple[str, float], list[Row]] = {}
+    similar_rows: dict[tuple[str, str], list[Row]] = {}
     for row in rows:
-        similar_rows.setdefault((row.cell.fleet, LINKS[row.cell.link].rate_bps), []).append(row)
+        similar_rows.setdefault(row.cell.tuning_group, []).append(row)
     with multiprocessing.get_context("fork").Pool(WORKERS, prepare_worker) as workers:
-        found = workers.map(partial(choose_recipes, out), similar_rows.values(), chunksize=1)
+        found = workers.map(partial(choose_recipes, study), similar_rows.values(), chunksize=1)
         recipes = {recipe for group in found for recipe in group if not recipe.counts_late_ballots}
-        workers.starmap(partial(measure_learning, out), product(recipes, SEEDS), chunksize=1)
+        workers.starmap(study.measure_learning, product(recipes, SEEDS), chunksize=1)
 
 
 def main() -> None:
@@ -99,6 +94,11 @@ def main() -> None:
         action="store_true",
         help="only the mixed devices on the noisy link, from which the README's claim comes",
     )
+    parser.add_argument(
+        "--search",
+        action="store_true",
+        help="tune FedAvg anew, instead of taking the settings that this search has found",
+    )
     arguments = parser.parse_args()
     out = arguments.out.resolve()
     rows = [row for row in ROWS if row.cell == HEADLINE_CELL or not arguments.headline]
@@ -113,13 +113,16 @@ def main() -> None:
         runner = RealRunner(processes, out)
         slowdown = PI_GRADIENT_S / runner.measure_usual_cpu_s()
         print(f"A Pi is {slowdown:.0f} times slower than this machine.", end="\n\n", flush=True)
-        study = Study(out, runner)
-        for row in rows:
-            study.tuner.measure_short_run(row.cell)
-        train_without_network(rows, out)
+        study = Study(out, arguments.search, runner)
+        if study.searches:
+            for row in rows:
+                study.tuner.measure_short_run(row.cell)
+        train_without_network(Study(out, arguments.search), rows)
         for seed, row in product(SEEDS, rows):
             study.measure_real_run(row, seed)
-    for format_table in (report.format_searches, report.format_checks, report.format_results):
+    if study.searches:
+        print(report.format_searches(study, rows), end="\n\n")
+    for format_table in (report.format_checks, report.format_results):
         print(format_table(study, rows), end="\n\n")
     report.draw_headline(study, out / "time-to-score.png")
     print(f"This command took {(time.monotonic() - start) / 60:.0f} minutes.")

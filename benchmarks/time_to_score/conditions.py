@@ -106,6 +106,11 @@ class Cell(NamedTuple):
         return title
 
     @property
+    def tuning_group(self) -> tuple[str, str]:
+        """The fleet and the kind of link, which the cells with similar best settings share."""
+        return self.fleet, "cable" if self.link == "cable" else "Wi-Fi"
+
+    @property
     def usual_gradient_s(self) -> tuple[float, ...]:
         """The mean seconds for a gradient of `USUAL_BATCH` samples, for each of `DEVICES`."""
         return FLEETS[self.fleet] * len(EDGES)

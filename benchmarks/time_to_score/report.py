@@ -91,7 +91,7 @@ def format_checks(study: Study, rows: Sequence[Row]) -> str:
         runs = [study.measure_real_run(row, seed) for seed in SEEDS]
         other_work = fmean(sum(run["other_work_s"]) / sum(run["gradients_s"]) for run in runs)
         clock_error = ""
-        if row.method == Method.FEDAVG:
+        if row.method == Method.FEDAVG and study.searches:
             estimate_s = study.tuner.estimate_round_s(study.choose_recipe(row), row.cell)
             real_s = fmean(np.diff(run["seconds"]).mean() for run in runs)
             clock_error = f"{estimate_s / real_s - 1:+.1%}"

@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 from benchmarks.time_to_score.clock import OtherWork, estimate_round_s
 from benchmarks.time_to_score.conditions import (
+    DEVICES,
+    EDGES,
     USUAL_BATCH,
     Cell,
     compute_gradient_s,
@@ -53,6 +55,19 @@ class Settings(NamedTuple):
 
 FIRST_SETTINGS = Settings(0.4, 91, USUAL_BATCH, 32, "sgd", 0.5, "gradients")
 """The result of a longer search for the mixed devices, which saves each later one some trials."""
+
+
+def _make_sgd_recipe(rounds: int, steps_at_edge: tuple[int, ...], momentum: float) -> Recipe:
+    batch_sizes = (USUAL_BATCH,) * len(DEVICES)
+    return Recipe(FLOWER, 0.4, rounds, batch_sizes, steps_at_edge * len(EDGES), "sgd", momentum)
+
+
+FOUND_RECIPES = {
+    ("equal", "Wi-Fi"): _make_sgd_recipe(20, (64, 64, 64, 64), 0.5),
+    ("mixed", "Wi-Fi"): _make_sgd_recipe(20, (160, 64, 64, 20), 0.5),
+    ("mixed", "cable"): _make_sgd_recipe(60, (22, 8, 8, 1), 0.7),
+}
+"""The winners of the search, by `Cell.tuning_group`."""
 
 Rank = tuple[float, float]
 """The seconds until `TUNING_ACCURACY`, and by how much a run misses it. Lower is better."""

@@ -14,6 +14,7 @@ from benchmarks.time_to_score.conditions import HEADLINE_CELL, LATE_QUORUM, TARG
 from benchmarks.time_to_score.curves import Curve
 from benchmarks.time_to_score.real_runs import RealRunner
 from benchmarks.time_to_score.recipes import MUON, Recipe
+from benchmarks.time_to_score.search import FOUND_RECIPES
 from benchmarks.time_to_score.training import load_scorer, train_recipe
 from benchmarks.time_to_score.tuning import Tuner
 from hierfl.errors import RunFailed
@@ -54,17 +55,23 @@ ROWS = [Row(method, cell) for cell, methods in METHODS_BY_CELL.items() for metho
 
 
 class Study:
-    """Measures what the folder `out` does not have yet. Only real runs need a `runner`."""
+    """Measures what the folder `out` does not have yet. Only real runs need a `runner`.
 
-    def __init__(self, out: Path, runner: RealRunner | None = None) -> None:
+    Unless it `searches`, FedAvg has `FOUND_RECIPES`.
+    """
+
+    def __init__(self, out: Path, searches: bool, runner: RealRunner | None = None) -> None:
         self._out = out
         self._runner = runner
+        self.searches = searches
         self.tuner = Tuner(out, runner)
 
     def choose_recipe(self, row: Row) -> Recipe:
         """Return a row's recipe for all seeds: FedAvg is tuned in each cell, `ef-muon` in none."""
         if row.method == Method.FEDAVG:
-            return self.tuner.find_best_recipe(row.cell)
+            if self.searches:
+                return self.tuner.find_best_recipe(row.cell)
+            return FOUND_RECIPES[row.cell.tuning_group]
         if row.method == Method.LATE:
             return Recipe(MUON, quorum=LATE_QUORUM)
         return Recipe(MUON)
