@@ -69,7 +69,9 @@ class Simulator(logging.Handler):
         return outcome
 
     def _run_schedule(self, name: str, schedule: Schedule) -> Outcome:
-        options._METERS_BY_PROCESS.clear()  # each schedule uses the same process ids
+        # Each schedule uses the same process ids, and draws the same random ones.
+        options._METERS_BY_PROCESS.clear()
+        options._make_process_id.cache_clear()
         failure = details = ""
         parent = MEMORY_FOLDER if MEMORY_FOLDER.is_dir() else None
         with tempfile.TemporaryDirectory(prefix="hierfl-simulator-", dir=parent) as folder:
