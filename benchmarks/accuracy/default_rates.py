@@ -35,7 +35,7 @@ from hierfl.experiments.trials import (
     make_trial,
     run_trials,
 )
-from hierfl.planning.plan import resolve_config
+from hierfl.planning.plan import find_search_lr, resolve_config
 from hierfl.process.manager import ProcessManager
 
 STEPS = 600
@@ -83,6 +83,7 @@ ROWS = [
     _row("sparse-signsgd"),
     _row("sparse-signsgd", "sparse-signsgd, residuals", options={"error_feedback": True}),
     _row("ef-lion"),
+    _row("ef-muon"),
     _row("hier-qsgd"),
     _row("hier-fedavg"),
 ]
@@ -126,13 +127,14 @@ def table(trials: Sequence[ExperimentTrial]) -> str:
     lines = []
     for row, lr in product(list_setting_values(trials, "row"), list_setting_values(trials, "lr")):
         runs = filter_trials(trials, row=row, lr=lr)
-        rate = runs[0].config.algorithm.lr
+        config = resolve_config(runs[0].config)
+        rate = "measured" if find_search_lr(config) else f"{config.algorithm.lr:g}"
         bits = compute_uplink_bits(runs[0].read_summary())
         accuracies = [
             format_mean_and_std(summarize_final_metric(filter_trials(runs, column=column)))
             for column in columns
         ]
-        lines.append([f"`{row}`", f"{rate:g}", *accuracies, f"{bits:.3g}"])
+        lines.append([f"`{row}`", rate, *accuracies, f"{bits:.3g}"])
     return format_markdown_table(["algorithm", "lr", *columns, "bits up"], lines)
 
 

@@ -59,7 +59,7 @@ class Case(NamedTuple):
     partition: str = "dir"
     fleet: str = "mixed"
     model: str = "cnn"
-    algorithm: str = "ef-lion"
+    algorithm: str = "ef-muon"
     quorum: float = LATE_QUORUM
 
 
