@@ -3,7 +3,7 @@
     python -m benchmarks.time_to_score.late_ballots [--held-out] [--out FOLDER] [CASE ...]
 
 The runs have hierfl's own simulated time, in which each device has a link of its own. A case has
-40 rounds with and without late ballots. All cases need about ten minutes on one core; the same
+40 rounds with and without late ballots. All cases need about twenty minutes on one core; the same
 command goes on with the missing results.
 """
 
