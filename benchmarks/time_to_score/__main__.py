@@ -7,7 +7,7 @@
 3. With three other seeds, the methods run in turn, with a process for each node.
 4. The tables are printed, and time-to-score.png is drawn.
 
-It needs Linux, Fashion-MNIST, and two idle cores for about 35 minutes, and more with the search.
+It needs Linux, Fashion-MNIST, and two idle cores for over 25 minutes, and longer with the search.
 `chrt` keeps other programs from delaying the nodes; a run that is late is repeated. The same
 command goes on with the missing results, or prints the tables again.
 """

@@ -32,7 +32,8 @@ MIN_USUAL_SIZE = 0.1
 """About the largest gradient of an untrained model on scaled data."""
 
 MAX_BUFFER_RATIO = MAX_SIZE_RATIO**2
-"""The same for a buffer, such as BatchNorm's variance, which grows with the inputs' square."""
+"""A buffer's value of up to this multiple of its usual size is no outlier. The ratio is squared,
+since BatchNorm's variance grows with the square of the inputs."""
 
 
 def find_outlying_buffers(buffers: Sequence[np.ndarray]) -> list[bool]:
