@@ -92,6 +92,71 @@ def test_other_hooks_are_accepted_and_leave_the_flat_gradient_bound(change):
     assert first.grad.data_ptr() == model.gradient.ctypes.data
 
 
+class MaskBackward(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, weight):
+        return weight.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient * KEPT
+
+
+DETACHED = {
+    "sum": lambda weight: weight * KEPT + (weight * ~KEPT).detach(),
+    "where": lambda weight: torch.where(KEPT, weight, weight.detach()),
+    "function": MaskBackward.apply,
+}
+ATTACHED = {
+    "product": lambda weight: weight * KEPT,
+    "straight through": lambda weight: weight + (weight.sign() / 8 - weight).detach(),
+    "clamped": lambda weight: weight.clamp(-0.05, 0.05),
+    "largest": lambda weight: weight * (weight.abs() > weight.abs().median()),
+    "whole": lambda weight: weight.detach(),
+    "own target": lambda weight: weight,
+}
+
+
+class OwnForward(nn.Module):
+    def __init__(self, change):
+        super().__init__()
+        self.change = change
+        self.first = nn.Linear(64, 16)
+        self.last = nn.Linear(16, 10)
+
+    def compute_scores(self, pixels):
+        weight = (DETACHED | ATTACHED)[self.change](self.first.weight)
+        return self.last(nn.functional.linear(pixels, weight, self.first.bias).relu())
+
+    def forward(self, pictures):
+        pixels = pictures.flatten(1) / 16
+        if self.change == "own target":  # as in Q-learning, other inputs pass without a gradient
+            return self.compute_scores(pixels) + self.compute_scores(pixels.roll(3, 1)).detach()
+        return self.compute_scores(pixels)
+
+
+def try_own_forward(change, name="ef-muon"):
+    topology = hierfl.Topology(
+        model={f"{__name__}:OwnForward": {"change": change}},
+        data={"dataset": "digits", "standardize": "none"},
+        algorithm={"name": name, "batch_size": 8},
+        edges=[{"name": "east", "devices": 2}],
+    )
+    return perform_dry_run(topology.config).model
+
+
+@pytest.mark.parametrize("change", DETACHED)
+def test_a_mask_in_the_forward_pass_is_refused(change):
+    with pytest.raises(ConfigError, match=r"forward pass sets .* of first\.weight to 0"):
+        try_own_forward(change)
+
+
+@pytest.mark.parametrize("change", ATTACHED)
+def test_other_forward_passes_are_accepted_and_keep_their_weights(change):
+    untried = try_own_forward(change, "hier-sgd")
+    assert try_own_forward(change).weights.tobytes() == untried.weights.tobytes()
+
+
 def test_pruned_weights_are_0_in_the_loaded_model(tmp_path):
     run = train(tmp_path, "pruned")
     assert run.summary["accuracy"] > 0.85

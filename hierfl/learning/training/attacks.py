@@ -47,9 +47,10 @@ class LabelFlipAttack(DeviceTrainer):
     """A dishonest trainer that takes the class with the index y for C - 1 - y, of C classes."""
 
     @override
-    def check_gradient(self, name: str) -> None:
-        super().check_gradient(name)
+    def check_gradient(self, name: str) -> np.ndarray:
+        zeros = super().check_gradient(name)
         self._draw_minibatch(np.random.default_rng(0))  # refuses other samples before the run
+        return zeros
 
     @override
     def _read_batch(self, chosen: torch.Tensor) -> Batch:

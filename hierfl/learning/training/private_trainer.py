@@ -270,13 +270,13 @@ class PrivateTrainer(DeviceTrainer):
             self._note_metrics_size(make_noisy_evaluation(limits, zeros, 1, 1.0, zeros))
 
     @override
-    def check_gradient(self, name: str) -> None:
+    def check_gradient(self, name: str) -> np.ndarray:
         """Run the checks of `DeviceTrainer`, and check that samples leave no trace in buffers.
 
         Raises:
             ConfigError: also if a sample changes the model's buffers.
         """
-        super().check_gradient(name)
+        zeros = super().check_gradient(name)
         module = self.model.module
 
         def summarize_buffers() -> dict[str, object]:
@@ -303,3 +303,4 @@ class PrivateTrainer(DeviceTrainer):
                     f"the model stores statistics of the data in {key}, without noise",
                     "Use GroupNorm or LayerNorm instead of BatchNorm.",
                 )
+        return zeros

@@ -414,8 +414,7 @@ def _check_trainer(config: Config, name: str, trainer: DeviceTrainer) -> None:
         # All devices run the same code, so one of each cluster is enough.
         clusters = config.tree.clusters.values()
         trainer.checks_last_model = any(name in devices[:1] for devices in clusters)
-    trainer.check_gradient(name)
-    check_gradient_masks(config, trainer.task, trainer.model)
+    check_gradient_masks(config, trainer, trainer.check_gradient(name))
     # An edge only skips a device that fails in a secure sum, so its metrics are refused now.
     may_be_masked = config.is_masked and config.devices_evaluate and config.evaluate.at is None
     at = "devices" if config.adapt or config.personal or may_be_masked else config.evaluate.at

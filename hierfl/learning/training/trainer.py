@@ -48,7 +48,7 @@ from hierfl.learning.training.sample_log import SampleLog
 from hierfl.learning.training.saved_model_check import SavedModelCheck
 from hierfl.learning.training.state_watcher import StateWatcher
 from hierfl.learning.training.tasks import Task
-from hierfl.numerics.accelerator import clip_norm
+from hierfl.numerics.accelerator import clip_norm, to_host
 from hierfl.protocol.evaluation_sums import EvaluationSums
 from hierfl.protocol.model_warnings import OWN_LOOP_HINT
 from hierfl.runs.descent import Descent
@@ -395,11 +395,14 @@ class DeviceTrainer:
         self.metrics_bytes = len(trial.to_bytes())
         self.masked_metrics_bytes = count_masked_bytes(describe_shapes(trial.to_arrays()))
 
-    def check_gradient(self, name: str) -> None:
+    def check_gradient(self, name: str) -> np.ndarray:
         """Check that one batch's loss and gradient can be computed; leave the model unchanged.
 
         Args:
             name: the device's name, for error messages.
+
+        Returns:
+            Where the gradient of the shared weights was 0, bool[d].
 
         Raises:
             ConfigError: if the model fails, or if the loss is not a scalar.
@@ -425,6 +428,7 @@ class DeviceTrainer:
                     self.watcher.check_state(self._compute_trial_loss, is_trial=True)
                     if self.watcher.changed:
                         self._check_saved_model()
+            return to_host(self.model.gradient) == 0
         except (HierflError, KeyboardInterrupt):
             raise
         except BaseException as error:
