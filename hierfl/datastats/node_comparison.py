@@ -34,9 +34,14 @@ from hierfl.datastats.name_matching import ABSENT_COLUMN, match_column_names
 from hierfl.datastats.profile import (
     ColumnRange,
     ColumnRanges,
+    DataProfile,
+    RangeSum,
     count_time_steps,
+    find_largest_bound,
     is_same_time_step,
+    merge_profiles,
     select_ranges,
+    subtract_range_sums,
 )
 from hierfl.errors import RefusedDataError
 from hierfl.numerics.client_sampling import count_participants
@@ -126,6 +131,9 @@ def describe_own_mismatch(config: Config, name: str, own: Facts, merged: Facts) 
     if config.is_masked and merged.profile is not None:  # the odd device must find out itself
         usual_step = merged.profile.time_steps[:1]
         merged = replace(merged, profile=replace(merged.profile, time_steps=usual_step))
+    if config.is_masked and merged.profile is not None and own.profile is not None:
+        others = subtract_range_sums(merged.profile.range_sums, own.profile.range_sums)
+        merged = replace(merged, profile=replace(merged.profile, range_sums=others))
     # With `start_from`, the merged moments can describe the earlier model's data.
     if config.is_masked and config.start_from is None:
         inputs = _subtract_moments(merged.inputs, own.inputs)
@@ -268,14 +276,62 @@ def _check_unit(
                 raise error
 
 
+def can_inputs_spoil_mean(config: Config) -> bool:
+    """Return whether the algorithm is a mean vote that the topology does not limit."""
+    algorithm = config.algorithm
+    is_plain_mean = algorithm.options.get("aggregation", "auto") == "auto" and not algorithm.clip
+    return algorithm.name in MEAN_VOTE_ALGORITHMS and is_plain_mean and not config.admits_strangers
+
+
 def _check_input_sizes(
     config: Config, ranges: Mapping[str, ColumnRanges], facts: Mapping[str, Facts]
 ) -> None:
     """Raise OtherUnitError for huge inputs whose ballots `algorithms.outliers` cannot bound."""
-    algorithm = config.algorithm
-    is_plain_mean = algorithm.options.get("aggregation", "auto") == "auto" and not algorithm.clip
-    if algorithm.name not in MEAN_VOTE_ALGORITHMS or not is_plain_mean or config.admits_strangers:
+    if not can_inputs_spoil_mean(config):
         return
+    if config.is_masked:
+        odd = _find_huge_summed_inputs(config, facts)
+        remedy = "algorithm.clip: 1"
+    else:
+        odd = _find_unbounded_inputs(config, ranges, facts)
+        remedy = "algorithm.options.aggregation: mean"
+    if odd:
+        error = OtherUnitError(
+            f"the inputs of {join_names(sorted(odd), MAX_NAMED)} are over {MAX_INPUT_RATIO} times "
+            "as large as those of the other nodes, which would spoil the mean of "
+            f"{config.algorithm.name}",
+            "Convert the data to one unit, or set data.standardize: device.\n"
+            f"If the inputs really differ so, set {remedy}.",
+        )
+        error.nodes = sorted(odd)
+        raise error
+
+
+def _find_huge_summed_inputs(config: Config, facts: Mapping[str, Facts]) -> set[str]:
+    """Return the nodes whose largest input is far beyond the others', by the sums of ranges."""
+    sums: dict[str, dict[str, RangeSum]] = {}
+    for node, summary in facts.items():
+        # With moments, inputs are standardized.
+        if node != CLOUD and summary.profile and summary.inputs is None:
+            names = name_numeric_inputs(summary).values()
+            columns = [name for name in names if not _has_real_values(config, name)]
+            sums[node] = select_ranges(summary.profile.range_sums, columns)
+    total = merge_profiles([DataProfile(range_sums=own) for own in sums.values()])
+    if total is None:
+        return set()
+
+    def is_huge(own: Mapping[str, RangeSum]) -> bool:
+        usual = find_largest_bound(subtract_range_sums(total.range_sums, own))
+        return 0 < MAX_INPUT_RATIO * usual < find_largest_bound(own)
+
+    return {node for node in sums.keys() - {OTHER_NODES_LABEL} if is_huge(sums[node])}
+
+
+def _find_unbounded_inputs(
+    config: Config, ranges: Mapping[str, ColumnRanges], facts: Mapping[str, Facts]
+) -> set[str]:
+    """Return the nodes with huge inputs that their edges cannot tell from the other voters."""
+    algorithm = config.algorithm
     inputs = {
         node: [
             found[column]
@@ -288,7 +344,7 @@ def _check_input_sizes(
     }
     levels = [max(found.max_level for found in columns) for columns in inputs.values() if columns]
     if not levels or not (usual := median_low(levels)):
-        return
+        return set()
     # The lowest level, since an edge's ranges also cover its devices with ordinary inputs.
     odd = {
         node
@@ -303,15 +359,7 @@ def _check_input_sizes(
             voters = count_participants(algorithm.participation, len(devices))
             if 2 * len(odd.intersection(devices)) <= voters:
                 odd.difference_update(devices)
-    if odd:
-        error = OtherUnitError(
-            f"the inputs of {join_names(sorted(odd), MAX_NAMED)} are over {MAX_INPUT_RATIO} times "
-            f"as large as those of the other nodes, which would spoil the mean of {algorithm.name}",
-            "Convert the data to one unit, or set data.standardize: device.\n"
-            "If the inputs really differ so, set algorithm.options.aggregation: mean.",
-        )
-        error.nodes = sorted(odd)
-        raise error
+    return odd
 
 
 def _has_real_values(config: Config, column: str) -> bool:

@@ -166,6 +166,28 @@ def to_range_sum(usual: ColumnRange) -> RangeSum:
     return (1.0, float(usual.is_counter), usual.low, usual.high, usual.low**2, usual.high**2)
 
 
+def subtract_range_sums(
+    total: Mapping[str, RangeSum], part: Mapping[str, RangeSum]
+) -> dict[str, RangeSum]:
+    """Return the sums over the devices that are in `total` but not in `part`, by column."""
+    terms = select_ranges(part, [*total])
+    return {name: tuple(np.subtract(total[name], terms[name]).tolist()) for name in terms}
+
+
+def find_largest_bound(sums: Mapping[str, RangeSum]) -> float:
+    """Return the largest magnitude of the devices' mean `low` or `high` of any column.
+
+    >>> find_largest_bound({"a": (2, 0, -8, 2, 32, 2), "b": (2, 0, 0, 6, 0, 18)})
+    4.0
+    """
+    bounds = (
+        max(abs(low), abs(high)) / devices
+        for devices, _, low, high, *_ in sums.values()
+        if devices >= 1
+    )
+    return max(bounds, default=0.0)
+
+
 def estimate_joint_range(terms: RangeSum) -> ColumnRange:
     """Return about the range that covers the ranges of the devices in a sum, without levels.
 
@@ -190,7 +212,7 @@ class DataProfile:
             its ranges, as with `privacy`.
         time_steps: the seconds between two rows of a window, each with the number of devices that
             have this step, the most common first; empty without windows or regular times.
-        range_sums: with `repeat` and secure sums, what stands in for `ranges`.
+        range_sums: with secure sums, what stands in for `ranges` where a check needs them.
     """
 
     ranges: Annotated[

@@ -12,8 +12,15 @@ from sklearn.datasets import load_digits
 import hierfl
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.algorithms.base import Settings, Step
-from hierfl.datastats.node_comparison import OtherUnitError
+from hierfl.datastats.node_comparison import (
+    OtherUnitError,
+    describe_mismatched_nodes,
+    describe_own_mismatch,
+)
+from hierfl.datastats.summed_facts import merge_as_secure_sum, strip_statistics
 from hierfl.learning.training.dry_run import perform_dry_run
+from hierfl.learning.training.node_data import load_node_data
+from hierfl.planning.plan import resolve_config
 from tests.federation.toy import LAYOUT
 from tests.support.suite.expected_warnings import allow_warnings
 
@@ -71,9 +78,10 @@ def load(partition_id, num_partitions, factor):
     return (scaled, targets[own]), (inputs[1400:], targets[1400:])
 
 
-def make_topology(factor, clusters, standardize=None, model="mlp", **algorithm):
+def make_topology(factor, clusters, standardize=None, model="mlp", privacy=None, **algorithm):
     return hierfl.Topology(
         model=model,
+        privacy=privacy,
         data={
             "dataset": {"name": f"{__name__}:load", "options": {"factor": factor}},
             "partition": {"kind": "own"},
@@ -139,3 +147,29 @@ def test_the_remedies_are_accepted(keys):
 @allow_warnings("times larger")
 def test_inputs_just_below_the_limit_are_accepted():
     assert perform_dry_run(make_topology(290, ["a", "b", "cd"]).config).trainer
+
+
+SECURE = {"privacy": {"kind": "secure-sum"}}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("clusters", [["abc"], ["abc", "def"]])
+def test_with_secure_sums_the_device_itself_refuses_its_inputs(clusters, tmp_path):
+    with pytest.raises(OtherUnitError, match="the inputs of b are over 300 times"):
+        train(tmp_path, 1e6, clusters, **SECURE)
+    config = resolve_config(make_topology(310, clusters, **SECURE).config)
+    facts = {name: load_node_data(config, name).facts for name in "abc"}
+    assert not describe_mismatched_nodes(config, {n: strip_statistics(facts[n]) for n in "abc"})
+    merged = merge_as_secure_sum(facts)
+    assert not describe_own_mismatch(config, "a", facts["a"], merged)
+    with pytest.raises(OtherUnitError, match="the inputs of b are over 300 times"):
+        describe_own_mismatch(config, "b", facts["b"], merged)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("factor", "keys"),
+    [(290, {}), (1e-6, {}), (1e6, {"standardize": "device"}), (1e6, {"clip": 1})],
+)
+def test_with_secure_sums_other_inputs_and_the_remedies_are_accepted(factor, keys):
+    assert perform_dry_run(make_topology(factor, ["abc"], **SECURE, **keys).config).trainer

@@ -8,7 +8,7 @@ from dataclasses import replace
 from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.datastats.mismatches import format_time_step, name_numeric_inputs, name_numeric_targets
-from hierfl.datastats.node_comparison import RESAMPLING_REMEDY
+from hierfl.datastats.node_comparison import RESAMPLING_REMEDY, can_inputs_spoil_mean
 from hierfl.datastats.profile import DataProfile, count_time_steps, measure_ranges, to_range_sum
 from hierfl.learning.data.samples import SampleSet, TableSamples, TensorSamples, WindowSamples
 from hierfl.numerics.buffers import Array
@@ -35,7 +35,7 @@ def measure_profile(config: Config, facts: Facts, samples: SampleSet) -> DataPro
 
 
 def restrict_profile(
-    config: Config, profile: DataProfile | None, has_classes: bool
+    config: Config, profile: DataProfile | None, facts: Facts
 ) -> DataProfile | None:
     """Return the part of a node's profile that `privacy` allows other nodes to know or to add."""
     if profile is None or config.is_noisy:
@@ -43,7 +43,9 @@ def restrict_profile(
     if config.privacy is None:
         return profile
     sums = {}
-    if config.is_masked and config.repeat is not None and not has_classes:  # see `ModelScope`
+    has_scope = config.repeat is not None and not facts.labels  # see `ModelScope`
+    may_be_unscaled = facts.inputs is None and can_inputs_spoil_mean(config)
+    if config.is_masked and (has_scope or may_be_unscaled):
         sums = {name: to_range_sum(usual) for name, usual in profile.ranges.items()}
     return replace(profile, ranges={}, range_sums=sums)
 

@@ -687,7 +687,7 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
         facts = replace(facts, inputs=data.standard.moments(len(train)))
     profile = measure_profile(config, facts, train)
     data = replace(data, remarks=(*data.remarks, *describe_mixed_time_steps(profile)))
-    facts = replace(facts, profile=restrict_profile(config, profile, bool(facts.labels)))
+    facts = replace(facts, profile=restrict_profile(config, profile, facts))
     digest = hash_samples(train) if config.data.is_own else b""
     if config.data.is_own and node.role == "cloud":
         return NodeData(task, None, test or train, facts.without_samples(), data, digest)
