@@ -113,6 +113,8 @@ ATTACHED = {
     "clamped": lambda weight: weight.clamp(-0.05, 0.05),
     "largest": lambda weight: weight * (weight.abs() > weight.abs().median()),
     "whole": lambda weight: weight.detach(),
+    "clipped levels": lambda weight: torch.fake_quantize_per_tensor_affine(weight, 0.01, 0, -8, 7),
+    "dropped": lambda weight: nn.functional.dropout(weight, 0.9),
     "own target": lambda weight: weight,
 }
 
@@ -135,9 +137,32 @@ class OwnForward(nn.Module):
         return self.compute_scores(pixels)
 
 
-def try_own_forward(change, name="ef-muon"):
+class ZeroHead(OwnForward):
+    def __init__(self, change):
+        super().__init__(change)
+        nn.init.zeros_(self.last.weight)
+
+
+def build_with_dropout():
+    layers = [nn.Flatten(), nn.Linear(64, 256), nn.ReLU(), nn.Dropout(), nn.Linear(256, 256)]
+    return nn.Sequential(*layers, nn.ReLU(), nn.Dropout(), nn.Linear(256, 10))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_weights_that_a_small_batch_does_not_reach_are_no_mask(seed):
     topology = hierfl.Topology(
-        model={f"{__name__}:OwnForward": {"change": change}},
+        seed=seed,
+        model=f"{__name__}:build_with_dropout",
+        data={"dataset": "digits"},
+        algorithm={"batch_size": 4},
+        edges=[{"name": "east", "devices": 2}],
+    )
+    assert perform_dry_run(topology.config).model
+
+
+def try_own_forward(change, name="ef-muon", model="OwnForward"):
+    topology = hierfl.Topology(
+        model={f"{__name__}:{model}": {"change": change}},
         data={"dataset": "digits", "standardize": "none"},
         algorithm={"name": name, "batch_size": 8},
         edges=[{"name": "east", "devices": 2}],
@@ -146,9 +171,10 @@ def try_own_forward(change, name="ef-muon"):
 
 
 @pytest.mark.parametrize("change", DETACHED)
-def test_a_mask_in_the_forward_pass_is_refused(change):
+@pytest.mark.parametrize("model", ["OwnForward", "ZeroHead"])
+def test_a_mask_in_the_forward_pass_is_refused(change, model):
     with pytest.raises(ConfigError, match=r"forward pass sets .* of first\.weight to 0"):
-        try_own_forward(change)
+        try_own_forward(change, model=model)
 
 
 @pytest.mark.parametrize("change", ATTACHED)

@@ -6,11 +6,13 @@ matrix. So a weight whose gradient is always 0 can wander as far as the others.
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Iterator, Mapping
+from functools import partial
 
 import numpy as np
 import torch
 from torch import nn
+from torch.autograd.graph import Node
 
 from hierfl.algorithms import load_algorithm_class
 from hierfl.algorithms.ef_lion import EFLion
@@ -25,14 +27,13 @@ from hierfl.learning.training.trainer import DeviceTrainer
 from hierfl.numerics.accelerator import to_host
 from hierfl.numerics.layout import Layout
 
-NUDGE = 0.004
-"""By how much weights are moved to see whether the loss depends on them: a usual step."""
+type Gradients = tuple[torch.Tensor | None, ...]
 
 MIN_LOSS_CHANGE = 1e-5
 """The loss depends on weights that change it by more than this share; less may be rounding."""
 
-RANDOM_MODELS = 32
-"""A unit behind a ReLU is active in about half of them, so no dead unit passes for a masked one."""
+RANDOM_WEIGHT = 0.05
+"""The deviation of the random weights with which a forward pass is tried."""
 
 
 def check_gradient_masks(config: Config, trainer: DeviceTrainer, zeros: np.ndarray) -> None:
@@ -52,12 +53,11 @@ def check_gradient_masks(config: Config, trainer: DeviceTrainer, zeros: np.ndarr
     hooked = {
         name: parameter
         for name, parameter in trainer.model.module.named_parameters()
-        if parameter.requires_grad
-        if parameter._backward_hooks or parameter._post_accumulate_grad_hooks
+        if parameter.requires_grad and _has_hooks(parameter)
     }
     cause, counts = "a hook", _count_hooked_weights(trainer, hooked) if hooked else {}
     if not counts and has_own_passes(trainer.task):
-        cause, counts = "the forward pass", _count_detached_weights(trainer, zeros, hooked.keys())
+        cause, counts = "the forward pass", _count_detached_weights(trainer, zeros)
     for name, count in counts.items():
         raise ConfigError(
             "model",
@@ -78,53 +78,88 @@ def _count_hooked_weights(
     return {name: count for name, count in counts.items() if 0 < count < hooked[name].numel()}
 
 
-def _count_detached_weights(
-    trainer: DeviceTrainer, zeros: np.ndarray, hooked: Container[str]
-) -> dict[str, int]:
-    """Return by name how many weights the loss depends on, although they never get a gradient.
-
-    Most models take two more forward passes, since their loss does not depend on such weights.
-    The `hooked` parameters are left out: their hooks may drop most entries of each gradient.
-    """
+def _count_detached_weights(trainer: DeviceTrainer, zeros: np.ndarray) -> dict[str, int]:
+    """Return by name how many weights the loss depends on, although the forward pass masks them."""
     model = trainer.model
-    suspects = _drop_whole_lines(model.layout, zeros)
-    if not suspects.any():
+    if not any(tensor.ndim > 1 and tensor.any() for tensor in model.layout.views(zeros).values()):
         return {}
     start = model.weights.copy()
     rng = np.random.default_rng(0)
 
-    def draw_signs() -> np.ndarray:
-        return rng.choice(np.float32([-1, 1]), len(start))
+    def draw_weights() -> np.ndarray:
+        return RANDOM_WEIGHT * rng.standard_normal(len(start), np.float32)
 
-    def compute_loss(weights: np.ndarray, with_gradient: bool = False) -> float:
+    def compute_loss(weights: np.ndarray) -> float:
         model.weights[:] = weights
-        return trainer.try_minibatch(np.random.default_rng(0), with_gradient=with_gradient)
-
-    def changes_loss(moved: np.ndarray) -> bool:
-        change = compute_loss(start + NUDGE * draw_signs() * moved) - loss
-        return abs(change) > MIN_LOSS_CHANGE * abs(loss)
+        return trainer.try_minibatch(np.random.default_rng(0))
 
     try:
-        with OptionalTrial("the model with other weights"):
-            loss = compute_loss(start)
-            if not changes_loss(suspects):
+        with OptionalTrial("the model with random weights"):
+            masked = _find_masked_entries(trainer, rng)
+            if not masked.any():
                 return {}
-            # A dead unit, or one that only a detached target uses, has a gradient in other models.
-            zeros = np.ones_like(zeros)
-            for _ in range(RANDOM_MODELS):
-                compute_loss(start * draw_signs() + NUDGE * draw_signs(), with_gradient=True)
-                zeros &= to_host(model.gradient) == 0
-                if not (suspects := _drop_whole_lines(model.layout, zeros)).any():
-                    return {}
+            # What is clipped, dropped or too small depends on the weights or on chance.
+            model.weights[:] = draw_weights()
+            masked_again = _find_masked_entries(trainer, rng)
+            # A layer that starts at 0 would hide the influence of those before it.
+            base = start + draw_weights()
+            loss = compute_loss(base)
             for name, place in zip(model.layout.names, model.layout.slices, strict=True):
-                in_tensor = np.zeros_like(suspects)
-                in_tensor[place] = suspects[place]
-                if name not in hooked and in_tensor.any() and changes_loss(in_tensor):
-                    return {name: int(in_tensor.sum())}
+                if masked[place].any() and np.array_equal(masked[place], masked_again[place]):
+                    moved = base.copy()
+                    moved[place] += masked[place]
+                    if abs(compute_loss(moved) - loss) > MIN_LOSS_CHANGE * abs(loss):
+                        return {name: int(masked[place].sum())}
     finally:
         model.weights[:] = start
         model.zero_gradient()
     return {}
+
+
+def _find_masked_entries(trainer: DeviceTrainer, rng: np.random.Generator) -> np.ndarray:
+    """Return where operations on single matrices set a gradient without zeros to 0, bool[d].
+
+    Such an operation takes a parameter and gives a tensor of its shape. It gets the made-up
+    gradient in place of the real one, so the result does not depend on the samples.
+    """
+    model = trainer.model
+    names = {id(parameter): name for name, parameter in model.module.named_parameters()}
+    probed: set[str] = set()
+
+    def replace_gradient(parameter: torch.Tensor, gradients: Gradients) -> Gradients:
+        first, *others = gradients
+        if first is None or first.shape != parameter.shape:
+            return gradients
+        probed.add(names[id(parameter)])
+        return (1 + torch.rand_like(first), *others)
+
+    def add_probes(loss: torch.Tensor) -> None:
+        for operation, parameter in _iter_parameter_uses(loss):
+            if id(parameter) in names and parameter.ndim > 1 and not _has_hooks(parameter):
+                operation.register_prehook(partial(replace_gradient, parameter))
+
+    trainer.try_minibatch(rng, with_gradient=True, before_backward=add_probes)
+    masked = to_host(model.gradient) == 0
+    for name, tensor in model.layout.views(masked).items():
+        tensor[...] &= name in probed
+    return _drop_whole_lines(model.layout, masked)
+
+
+def _iter_parameter_uses(loss: torch.Tensor) -> Iterator[tuple[Node, torch.Tensor]]:
+    """Yield each operation behind a loss that takes a leaf and no other tensor with a gradient."""
+    waiting = [loss.grad_fn] if loss.grad_fn else []
+    seen = {*waiting}
+    while waiting:
+        operation = waiting.pop()
+        inputs = {node for node, _ in operation.next_functions if node is not None}
+        waiting += inputs - seen
+        seen |= inputs
+        if len(inputs) == 1 and (leaf := getattr(inputs.pop(), "variable", None)) is not None:
+            yield operation, leaf
+
+
+def _has_hooks(parameter: torch.Tensor) -> bool:
+    return bool(parameter._backward_hooks or parameter._post_accumulate_grad_hooks)
 
 
 def _drop_whole_lines(layout: Layout, zeros: np.ndarray) -> np.ndarray:

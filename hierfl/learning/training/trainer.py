@@ -199,12 +199,18 @@ class DeviceTrainer:
             clip_norm(self.model.gradient, self.clip)
         return loss.item()
 
-    def try_minibatch(self, generator: np.random.Generator, with_gradient: bool = False) -> float:
+    def try_minibatch(
+        self,
+        generator: np.random.Generator,
+        with_gradient: bool = False,
+        before_backward: Callable[[torch.Tensor], None] = lambda loss: None,
+    ) -> float:
         """Return the mean loss of a drawn minibatch, and undo what that changes in model and task.
 
         Args:
             generator: see `compute_gradient`.
             with_gradient: whether the gradient is written to `model.gradient`.
+            before_backward: gets the loss before that gradient is computed.
 
         Raises:
             UserCodeError: if the user's code fails.
@@ -223,6 +229,7 @@ class DeviceTrainer:
                 # Not under `no_grad`, since a loss may take derivatives of its own.
                 loss = self.task.loss(self.model.module, batch)
                 if with_gradient:
+                    before_backward(loss)
                     self.model.zero_gradient()
                     loss.backward()  # type: ignore[no-untyped-call]
                     self.model.gather_gradient()
