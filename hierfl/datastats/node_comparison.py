@@ -5,6 +5,7 @@ The warnings travel up to the cloud, so they name devices and columns, but none 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import reduce
@@ -34,14 +35,9 @@ from hierfl.datastats.name_matching import ABSENT_COLUMN, match_column_names
 from hierfl.datastats.profile import (
     ColumnRange,
     ColumnRanges,
-    DataProfile,
-    RangeSum,
     count_time_steps,
-    find_largest_bound,
     is_same_time_step,
-    merge_profiles,
     select_ranges,
-    subtract_range_sums,
 )
 from hierfl.errors import RefusedDataError
 from hierfl.numerics.client_sampling import count_participants
@@ -131,9 +127,6 @@ def describe_own_mismatch(config: Config, name: str, own: Facts, merged: Facts) 
     if config.is_masked and merged.profile is not None:  # the odd device must find out itself
         usual_step = merged.profile.time_steps[:1]
         merged = replace(merged, profile=replace(merged.profile, time_steps=usual_step))
-    if config.is_masked and merged.profile is not None and own.profile is not None:
-        others = subtract_range_sums(merged.profile.range_sums, own.profile.range_sums)
-        merged = replace(merged, profile=replace(merged.profile, range_sums=others))
     # With `start_from`, the merged moments can describe the earlier model's data.
     if config.is_masked and config.start_from is None:
         inputs = _subtract_moments(merged.inputs, own.inputs)
@@ -308,23 +301,21 @@ def _check_input_sizes(
 
 
 def _find_huge_summed_inputs(config: Config, facts: Mapping[str, Facts]) -> set[str]:
-    """Return the nodes whose largest input is far beyond the others', by the sums of ranges."""
-    sums: dict[str, dict[str, RangeSum]] = {}
-    for node, summary in facts.items():
-        # With moments, inputs are standardized.
-        if node != CLOUD and summary.profile and summary.inputs is None:
-            names = name_numeric_inputs(summary).values()
-            columns = [name for name in names if not _has_real_values(config, name)]
-            sums[node] = select_ranges(summary.profile.range_sums, columns)
-    total = merge_profiles([DataProfile(range_sums=own) for own in sums.values()])
-    if total is None:
+    """Return the devices whose `INPUT_LEVEL` is far above the geometric mean of the others'."""
+    sums = {node: one.profile.summed_input_level for node, one in facts.items() if one.profile}
+    # The merged summary, with which a device compares its own, has that device too.
+    parts = [sums[OTHER_NODES_LABEL]] if OTHER_NODES_LABEL in sums else [*sums.values()]
+    count = sum(devices for devices, _ in parts)
+    total = sum(exponents for _, exponents in parts)
+    if count < 2:
         return set()
-
-    def is_huge(own: Mapping[str, RangeSum]) -> bool:
-        usual = find_largest_bound(subtract_range_sums(total.range_sums, own))
-        return 0 < MAX_INPUT_RATIO * usual < find_largest_bound(own)
-
-    return {node for node in sums.keys() - {OTHER_NODES_LABEL} if is_huge(sums[node])}
+    # The others count as at least 1, so that one with tiny inputs makes no ordinary device huge.
+    return {
+        node
+        for node, (devices, own) in sums.items()
+        if devices == 1 and node in config.tree.devices
+        if own - max((total - own) / (count - 1), 0) > math.log2(MAX_INPUT_RATIO)
+    }
 
 
 def _find_unbounded_inputs(

@@ -10,6 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from statistics import median_low
 from typing import Annotated, Any, override
 
 import numpy as np
@@ -166,26 +167,17 @@ def to_range_sum(usual: ColumnRange) -> RangeSum:
     return (1.0, float(usual.is_counter), usual.low, usual.high, usual.low**2, usual.high**2)
 
 
-def subtract_range_sums(
-    total: Mapping[str, RangeSum], part: Mapping[str, RangeSum]
-) -> dict[str, RangeSum]:
-    """Return the sums over the devices that are in `total` but not in `part`, by column."""
-    terms = select_ranges(part, [*total])
-    return {name: tuple(np.subtract(total[name], terms[name]).tolist()) for name in terms}
+INPUT_LEVEL = "log2 of the inputs' level"
+"""The name in `DataProfile.range_sums` of one value for all inputs, as `low` and as `high`."""
 
 
-def find_largest_bound(sums: Mapping[str, RangeSum]) -> float:
-    """Return the largest magnitude of the devices' mean `low` or `high` of any column.
-
-    >>> find_largest_bound({"a": (2, 0, -8, 2, 32, 2), "b": (2, 0, 0, 6, 0, 18)})
-    4.0
-    """
-    bounds = (
-        max(abs(low), abs(high)) / devices
-        for devices, _, low, high, *_ in sums.values()
-        if devices >= 1
-    )
-    return max(bounds, default=0.0)
+def summarize_input_level(inputs: Iterable[ColumnRange]) -> dict[str, RangeSum]:
+    """Return a device's terms of `INPUT_LEVEL`: the median of its columns' lowest levels."""
+    levels = [found.min_level for found in inputs if not found.has_few_values]
+    if not levels:  # the devices of a sum must have the same names
+        return {INPUT_LEVEL: (0.0,) * RANGE_SUM_TERMS}
+    exponent = math.log2(median_low(levels))
+    return {INPUT_LEVEL: to_range_sum(ColumnRange(exponent, exponent, 0, 0))}
 
 
 def estimate_joint_range(terms: RangeSum) -> ColumnRange:
@@ -212,7 +204,7 @@ class DataProfile:
             its ranges, as with `privacy`.
         time_steps: the seconds between two rows of a window, each with the number of devices that
             have this step, the most common first; empty without windows or regular times.
-        range_sums: with secure sums, what stands in for `ranges` where a check needs them.
+        range_sums: with secure sums, what stands in for `ranges` with `repeat`, and `INPUT_LEVEL`.
     """
 
     ranges: Annotated[
@@ -226,6 +218,12 @@ class DataProfile:
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         add_dataclass_fields(self)
+
+    @property
+    def summed_input_level(self) -> tuple[float, float]:
+        """The number of devices in `INPUT_LEVEL`, and the sum of their values."""
+        devices, _, total, *_ = self.range_sums.get(INPUT_LEVEL, (0.0,) * RANGE_SUM_TERMS)
+        return devices, total
 
     def has_time_step(self, seconds: float) -> bool:
         """Return whether some of the data have about this time step."""

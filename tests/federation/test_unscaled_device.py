@@ -12,11 +12,13 @@ from sklearn.datasets import load_digits
 import hierfl
 from hierfl.algorithms import BUILT_IN_ALGORITHMS
 from hierfl.algorithms.base import Settings, Step
+from hierfl.datastats.facts import Facts
 from hierfl.datastats.node_comparison import (
     OtherUnitError,
     describe_mismatched_nodes,
     describe_own_mismatch,
 )
+from hierfl.datastats.profile import ColumnRange, DataProfile, summarize_input_level
 from hierfl.datastats.summed_facts import merge_as_secure_sum, strip_statistics
 from hierfl.learning.training.dry_run import perform_dry_run
 from hierfl.learning.training.node_data import load_node_data
@@ -157,10 +159,11 @@ SECURE = {"privacy": {"kind": "secure-sum"}}
 def test_with_secure_sums_the_device_itself_refuses_its_inputs(clusters, tmp_path):
     with pytest.raises(OtherUnitError, match="the inputs of b are over 300 times"):
         train(tmp_path, 1e6, clusters, **SECURE)
-    config = resolve_config(make_topology(310, clusters, **SECURE).config)
+    config = resolve_config(make_topology(1e3, clusters, **SECURE).config)
     facts = {name: load_node_data(config, name).facts for name in "abc"}
     assert not describe_mismatched_nodes(config, {n: strip_statistics(facts[n]) for n in "abc"})
     merged = merge_as_secure_sum(facts)
+    assert not describe_mismatched_nodes(config, {"edge0": merged, "edge1": merged})
     assert not describe_own_mismatch(config, "a", facts["a"], merged)
     with pytest.raises(OtherUnitError, match="the inputs of b are over 300 times"):
         describe_own_mismatch(config, "b", facts["b"], merged)
@@ -173,3 +176,35 @@ def test_with_secure_sums_the_device_itself_refuses_its_inputs(clusters, tmp_pat
 )
 def test_with_secure_sums_other_inputs_and_the_remedies_are_accepted(factor, keys):
     assert perform_dry_run(make_topology(factor, ["abc"], **SECURE, **keys).config).trainer
+
+
+@pytest.mark.parametrize(
+    ("levels", "refused"),
+    [
+        ([2, 610, 2], "b"),
+        ([2, 590, 2], ""),
+        ([1, 1e6, 1, 1, 1e6, 1], "b, e"),
+        ([1e6, 1e6, 1e6, 1, 1, 1], "a, b, c"),
+        ([1e6] * 3, ""),
+        ([1, 1e-9, 1], ""),
+    ],
+)
+def test_with_secure_sums_a_level_is_compared_with_the_geometric_mean(levels, refused):
+    config = make_topology(1, ["abc", "def"], **SECURE).config
+
+    def summarize(level, rare_level):
+        columns = [ColumnRange(0, size, size, size) for size in (level, level, rare_level)]
+        return Facts(100, profile=DataProfile(range_sums=summarize_input_level(columns)))
+
+    # Only the first device has large events in one of its columns.
+    facts = {
+        name: summarize(level, 1e9 if name == "a" else level)
+        for name, level in zip("abcdef", levels, strict=False)
+    }
+    if refused:
+        with pytest.raises(
+            OtherUnitError, match=f"the inputs of {refused.replace(', ', '.+')} are"
+        ):
+            describe_mismatched_nodes(config, facts)
+    else:
+        assert not describe_mismatched_nodes(config, facts)

@@ -9,7 +9,14 @@ from hierfl.config import Config
 from hierfl.datastats.facts import Facts
 from hierfl.datastats.mismatches import format_time_step, name_numeric_inputs, name_numeric_targets
 from hierfl.datastats.node_comparison import RESAMPLING_REMEDY, can_inputs_spoil_mean
-from hierfl.datastats.profile import DataProfile, count_time_steps, measure_ranges, to_range_sum
+from hierfl.datastats.profile import (
+    DataProfile,
+    count_time_steps,
+    measure_ranges,
+    select_ranges,
+    summarize_input_level,
+    to_range_sum,
+)
 from hierfl.learning.data.samples import SampleSet, TableSamples, TensorSamples, WindowSamples
 from hierfl.numerics.buffers import Array
 
@@ -43,10 +50,12 @@ def restrict_profile(
     if config.privacy is None:
         return profile
     sums = {}
-    has_scope = config.repeat is not None and not facts.labels  # see `ModelScope`
-    may_be_unscaled = facts.inputs is None and can_inputs_spoil_mean(config)
-    if config.is_masked and (has_scope or may_be_unscaled):
+    if config.is_masked and config.repeat is not None and not facts.labels:  # see `ModelScope`
         sums = {name: to_range_sum(usual) for name, usual in profile.ranges.items()}
+    # With moments, inputs are standardized.
+    if config.is_masked and facts.inputs is None and can_inputs_spoil_mean(config):
+        inputs = select_ranges(profile.ranges, [*name_numeric_inputs(facts).values()])
+        sums |= summarize_input_level(inputs.values())
     return replace(profile, ranges={}, range_sums=sums)
 
 
