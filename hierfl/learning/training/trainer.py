@@ -435,7 +435,7 @@ class DeviceTrainer:
                     self.watcher.check_state(self._compute_trial_loss, is_trial=True)
                     if self.watcher.changed:
                         self._check_saved_model()
-            return to_host(self.model.gradient) == 0
+            return np.logical_not(to_host(self.model.gradient))
         except (HierflError, KeyboardInterrupt):
             raise
         except BaseException as error:
