@@ -66,7 +66,7 @@ REPORT := -rfEs
 RESUMED_PYTEST = $(BIN)/python -m pytest -ra -p tests.support.suite.progress --progress=build/$@.passed
 
 .PHONY: demo test pytest test-federation test-slow test-thorough test-schedules test-platform \
-	test-python test-other-pythons test-python-readme test-python-quick \
+	test-python test-python-readme test-python-quick \
 	test-lowest test-newest test-macos test-containers test-slurm test-windows \
 	release-check constraints check lint lint-systems docs pictures coverage bench bench-peers \
 	proto clean
@@ -85,10 +85,6 @@ pytest: $(STAMP)
 # busy on more than one core, so both run side by side. FOLDERS limits the tests to some folders.
 test-python: $(OTHER_ENV)/installed
 	@$(MAKE) --no-print-directory -j2 -O test-python-readme test-python-quick
-
-test-other-pythons:
-	@$(MAKE) --no-print-directory test-python OTHER_PYTHON=3.15
-	@$(MAKE) --no-print-directory test-python OTHER_PYTHON=3.13 FOLDERS=tests/link
 
 test-python-readme:
 	$(OTHER_ENV)/bin/python -m pytest $(REPORT) $(README_TEST)
