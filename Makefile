@@ -40,12 +40,12 @@ OTHER_ENV := .venv/python-$(OTHER_PYTHON)
 README_TEST := "tests/manual/test_pages.py::test_the_commands_of_a_manual_page_run[typed-README]"
 
 # The medium and slow tests that guard the federation, which `.ci/run` runs for every change.
-# The longest files come first.
+# The longest files come first. The message of a gibibyte is left to `make test-slow`.
 FEDERATION_TESTS := tests/system/test_engine_faults.py tests/truth/test_pairs.py tests/simulator \
 	tests/system/test_same_as_flower.py tests/system/test_failover.py tests/system/test_faults.py \
 	tests/system/test_replay.py tests/system/test_kill_table.py tests/unit/test_pinned_hashes.py \
 	tests/link tests/released/test_stored_data.py \
-	-k "not test_stored_data.py or first_release or last_release"
+	-k "(not test_stored_data.py or first_release or last_release) and not gibibyte"
 
 PLATFORM_TESTS := tests/unit/numerics tests/unit/codecs tests/link/test_contract.py \
 	tests/link/test_step_contract.py tests/link/test_golden.py
