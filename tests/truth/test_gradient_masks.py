@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -14,6 +15,7 @@ from hierfl.learning.training.dry_run import perform_dry_run
 
 KEPT = torch.rand(16, 64, generator=torch.Generator().manual_seed(1)) < 0.3
 LOGGED = []
+NOISE = np.random.default_rng(0)
 
 
 def mask_in_place(weight):
@@ -92,6 +94,10 @@ def test_other_hooks_are_accepted_and_leave_the_flat_gradient_bound(change):
     assert first.grad.data_ptr() == model.gradient.ctypes.data
 
 
+# `KEPT` has the seed of the initial weights, and so would keep only negative ones here.
+TRAINED = torch.rand(16, 64, generator=torch.Generator().manual_seed(17)) < 0.3
+
+
 class MaskBackward(torch.autograd.Function):
     @staticmethod
     def forward(ctx, weight):
@@ -99,16 +105,18 @@ class MaskBackward(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx, gradient):
-        return gradient * KEPT
+        return gradient * TRAINED
 
 
 DETACHED = {
-    "sum": lambda weight: weight * KEPT + (weight * ~KEPT).detach(),
-    "where": lambda weight: torch.where(KEPT, weight, weight.detach()),
+    "sum": lambda weight: weight * TRAINED + (weight * ~TRAINED).detach(),
+    "where": lambda weight: torch.where(TRAINED, weight, weight.detach()),
     "function": MaskBackward.apply,
 }
 ATTACHED = {
-    "product": lambda weight: weight * KEPT,
+    "product": lambda weight: weight * TRAINED,
+    "scaled product": lambda weight: weight * TRAINED / weight.detach().norm(),
+    "noisy product": lambda weight: weight * TRAINED * NOISE.uniform(0.5, 2),
     "straight through": lambda weight: weight + (weight.sign() / 8 - weight).detach(),
     "clamped": lambda weight: weight.clamp(-0.05, 0.05),
     "largest": lambda weight: weight * (weight.abs() > weight.abs().median()),

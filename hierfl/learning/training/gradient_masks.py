@@ -6,7 +6,9 @@ matrix. So a weight whose gradient is always 0 can wander as far as the others.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
 from functools import partial
 
 import numpy as np
@@ -89,9 +91,17 @@ def _count_detached_weights(trainer: DeviceTrainer, zeros: np.ndarray) -> dict[s
     def draw_weights() -> np.ndarray:
         return RANDOM_WEIGHT * rng.standard_normal(len(start), np.float32)
 
-    def compute_loss(weights: np.ndarray) -> float:
-        model.weights[:] = weights
-        return trainer.try_minibatch(np.random.default_rng(0))
+    def changes_loss(base: np.ndarray, entries: np.ndarray) -> bool:
+        # Equal magnitudes keep a detached norm as it is.
+        losses = []
+        for value in (1, -1, 1):
+            model.weights[:] = base
+            model.weights[entries] = value
+            losses.append(trainer.try_minibatch(np.random.default_rng(0)))
+        first, opposite, repeated = losses
+        # With a random generator of the user's own, the loss differs anyway.
+        is_repeatable = math.isclose(first, repeated, rel_tol=MIN_LOSS_CHANGE)
+        return is_repeatable and abs(opposite - first) > MIN_LOSS_CHANGE * abs(first)
 
     try:
         with OptionalTrial("the model with random weights"):
@@ -103,13 +113,11 @@ def _count_detached_weights(trainer: DeviceTrainer, zeros: np.ndarray) -> dict[s
             masked_again = _find_masked_entries(trainer, rng)
             # A layer that starts at 0 would hide the influence of those before it.
             base = start + draw_weights()
-            loss = compute_loss(base)
             for name, place in zip(model.layout.names, model.layout.slices, strict=True):
-                if masked[place].any() and np.array_equal(masked[place], masked_again[place]):
-                    moved = base.copy()
-                    moved[place] += masked[place]
-                    if abs(compute_loss(moved) - loss) > MIN_LOSS_CHANGE * abs(loss):
-                        return {name: int(masked[place].sum())}
+                entries = place.start + np.flatnonzero(masked[place])
+                is_fixed = np.array_equal(masked[place], masked_again[place])
+                if entries.size and is_fixed and changes_loss(base, entries):
+                    return {name: entries.size}
     finally:
         model.weights[:] = start
         model.zero_gradient()
@@ -136,9 +144,11 @@ def _find_masked_entries(trainer: DeviceTrainer, rng: np.random.Generator) -> np
     def add_probes(loss: torch.Tensor) -> None:
         for operation, parameter in _iter_parameter_uses(loss):
             if id(parameter) in names and parameter.ndim > 1 and not _has_hooks(parameter):
-                operation.register_prehook(partial(replace_gradient, parameter))
+                probe = operation.register_prehook(partial(replace_gradient, parameter))
+                probes.callback(probe.remove)  # a model may keep a part of its graph
 
-    trainer.try_minibatch(rng, with_gradient=True, before_backward=add_probes)
+    with ExitStack() as probes:
+        trainer.try_minibatch(rng, with_gradient=True, before_backward=add_probes)
     masked = to_host(model.gradient) == 0
     for name, tensor in model.layout.views(masked).items():
         tensor[...] &= name in probed
