@@ -301,20 +301,25 @@ def _check_input_sizes(
 
 
 def _find_huge_summed_inputs(config: Config, facts: Mapping[str, Facts]) -> set[str]:
-    """Return the devices whose `INPUT_LEVEL` is far above the geometric mean of the others'."""
+    """Return the devices whose lowest level is far above the others' highest, by `INPUT_LEVEL`."""
     sums = {node: one.profile.summed_input_level for node, one in facts.items() if one.profile}
     # The merged summary, with which a device compares its own, has that device too.
     parts = [sums[OTHER_NODES_LABEL]] if OTHER_NODES_LABEL in sums else [*sums.values()]
-    count = sum(devices for devices, _ in parts)
-    total = sum(exponents for _, exponents in parts)
+    count = sum(devices for devices, _, _ in parts)
+    total = sum(high for _, _, high in parts)
     if count < 2:
         return set()
-    # The others count as at least 1, so that one with tiny inputs makes no ordinary device huge.
+
+    def is_huge(low: float) -> bool:
+        # Subtracting `low` instead of `high` spares a late device, which is not in the sum.
+        usual = (total - low) / (count - 1)
+        # The others count as at least 1, so that one with tiny inputs makes no other one huge.
+        return low - max(usual, 0) > math.log2(MAX_INPUT_RATIO)
+
     return {
         node
-        for node, (devices, own) in sums.items()
-        if devices == 1 and node in config.tree.devices
-        if own - max((total - own) / (count - 1), 0) > math.log2(MAX_INPUT_RATIO)
+        for node, (devices, low, _) in sums.items()
+        if devices == 1 and node in config.tree.devices and is_huge(low)
     }
 
 

@@ -10,7 +10,6 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from statistics import median_low
 from typing import Annotated, Any, override
 
 import numpy as np
@@ -168,16 +167,22 @@ def to_range_sum(usual: ColumnRange) -> RangeSum:
 
 
 INPUT_LEVEL = "log2 of the inputs' level"
-"""The name in `DataProfile.range_sums` of one value for all inputs, as `low` and as `high`."""
+"""The name in `DataProfile.range_sums` of the lowest and the highest level of all inputs."""
 
 
 def summarize_input_level(inputs: Iterable[ColumnRange]) -> dict[str, RangeSum]:
-    """Return a device's terms of `INPUT_LEVEL`: the median of its columns' lowest levels."""
-    levels = [found.min_level for found in inputs if not found.has_few_values]
+    """Return a device's terms of `INPUT_LEVEL`.
+
+    They are rounded and have no squares: an edge could split an exact sum into its parts.
+
+    >>> summarize_input_level([ColumnRange(0, 9, 2.1, 9), ColumnRange(0, 0, 0, 0)])[INPUT_LEVEL]
+    (1.0, 0.0, 1.0, 3.25, 0.0, 0.0)
+    """
+    levels = [level for one in inputs for level in (one.min_level, one.max_level) if level]
     if not levels:  # the devices of a sum must have the same names
         return {INPUT_LEVEL: (0.0,) * RANGE_SUM_TERMS}
-    exponent = math.log2(median_low(levels))
-    return {INPUT_LEVEL: to_range_sum(ColumnRange(exponent, exponent, 0, 0))}
+    low, high = (round(4 * math.log2(level)) / 4 for level in (min(levels), max(levels)))
+    return {INPUT_LEVEL: (1.0, 0.0, low, high, 0.0, 0.0)}
 
 
 def estimate_joint_range(terms: RangeSum) -> ColumnRange:
@@ -212,7 +217,7 @@ class DataProfile:
     ] = field(default_factory=dict)
     time_steps: Annotated[TupleOf[TimeStepCount], Field(max_length=MAX_TIME_STEPS)] = ()
     range_sums: Annotated[
-        Mapping[StrictText, RangeSum], Field(max_length=2 * MAX_PROFILED_COLUMNS)
+        Mapping[StrictText, RangeSum], Field(max_length=2 * MAX_PROFILED_COLUMNS + 1)
     ] = field(default_factory=dict)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -220,10 +225,10 @@ class DataProfile:
         add_dataclass_fields(self)
 
     @property
-    def summed_input_level(self) -> tuple[float, float]:
-        """The number of devices in `INPUT_LEVEL`, and the sum of their values."""
-        devices, _, total, *_ = self.range_sums.get(INPUT_LEVEL, (0.0,) * RANGE_SUM_TERMS)
-        return devices, total
+    def summed_input_level(self) -> tuple[float, float, float]:
+        """The number of devices in `INPUT_LEVEL`, and the sums of their lowest and highest."""
+        devices, _, low, high, *_ = self.range_sums.get(INPUT_LEVEL, (0.0,) * RANGE_SUM_TERMS)
+        return devices, low, high
 
     def has_time_step(self, seconds: float) -> bool:
         """Return whether some of the data have about this time step."""

@@ -159,7 +159,7 @@ SECURE = {"privacy": {"kind": "secure-sum"}}
 def test_with_secure_sums_the_device_itself_refuses_its_inputs(clusters, tmp_path):
     with pytest.raises(OtherUnitError, match="the inputs of b are over 300 times"):
         train(tmp_path, 1e6, clusters, **SECURE)
-    config = resolve_config(make_topology(1e3, clusters, **SECURE).config)
+    config = resolve_config(make_topology(1e5, clusters, **SECURE).config)
     facts = {name: load_node_data(config, name).facts for name in "abc"}
     assert not describe_mismatched_nodes(config, {n: strip_statistics(facts[n]) for n in "abc"})
     merged = merge_as_secure_sum(facts)
@@ -178,33 +178,37 @@ def test_with_secure_sums_other_inputs_and_the_remedies_are_accepted(factor, key
     assert perform_dry_run(make_topology(factor, ["abc"], **SECURE, **keys).config).trainer
 
 
+def summarize_levels(*levels):
+    columns = [ColumnRange(0, level, level, level) for level in levels]
+    return Facts(100, profile=DataProfile(range_sums=summarize_input_level(columns)))
+
+
 @pytest.mark.parametrize(
     ("levels", "refused"),
     [
-        ([2, 610, 2], "b"),
-        ([2, 590, 2], ""),
-        ([1, 1e6, 1, 1, 1e6, 1], "b, e"),
-        ([1e6, 1e6, 1e6, 1, 1, 1], "a, b, c"),
-        ([1e6] * 3, ""),
-        ([1, 1e-9, 1], ""),
+        ([[2], [700], [2]], "b"),
+        ([[2], [550], [2]], ""),
+        ([[1], [1e6], [1], [1], [1e6], [1]], "b.+e"),
+        ([[1e6]] * 3 + [[1]] * 3, "a.+b.+c"),
+        ([[1e6]] * 3, ""),
+        ([[1], [1e-9], [1]], ""),
+        ([[1, 1e9], [1, 0], [1, 0]], ""),  # only one device has the rare events
+        ([[0.5, 1013], [0, 1013], [0.5, 1013]], ""),  # one device has had no rain
     ],
 )
 def test_with_secure_sums_a_level_is_compared_with_the_geometric_mean(levels, refused):
     config = make_topology(1, ["abc", "def"], **SECURE).config
-
-    def summarize(level, rare_level):
-        columns = [ColumnRange(0, size, size, size) for size in (level, level, rare_level)]
-        return Facts(100, profile=DataProfile(range_sums=summarize_input_level(columns)))
-
-    # Only the first device has large events in one of its columns.
-    facts = {
-        name: summarize(level, 1e9 if name == "a" else level)
-        for name, level in zip("abcdef", levels, strict=False)
-    }
+    facts = {name: summarize_levels(*own) for name, own in zip("abcdef", levels, strict=False)}
     if refused:
-        with pytest.raises(
-            OtherUnitError, match=f"the inputs of {refused.replace(', ', '.+')} are"
-        ):
+        with pytest.raises(OtherUnitError, match=f"the inputs of {refused} are"):
             describe_mismatched_nodes(config, facts)
     else:
         assert not describe_mismatched_nodes(config, facts)
+
+
+def test_a_late_device_compares_itself_with_a_sum_that_lacks_it():
+    config = make_topology(1, ["abcd"], **SECURE).config
+    merged = merge_as_secure_sum({name: summarize_levels(500, 1000) for name in "abc"})
+    assert not describe_own_mismatch(config, "d", summarize_levels(5000, 1e12), merged)
+    with pytest.raises(OtherUnitError, match="the inputs of d are"):
+        describe_own_mismatch(config, "d", summarize_levels(5e8, 1e9), merged)
