@@ -108,7 +108,20 @@ class MaskBackward(torch.autograd.Function):
         return gradient * TRAINED
 
 
+def detach_block(weight):
+    copy = weight.clone()
+    copy[:8, :30] = weight[:8, :30].detach()
+    return copy
+
+
+def zero_block(weight):
+    copy = weight.clone()
+    copy[:8, :30] = 0
+    return copy
+
+
 DETACHED = {
+    "block": detach_block,
     "sum": lambda weight: weight * TRAINED + (weight * ~TRAINED).detach(),
     "where": lambda weight: torch.where(TRAINED, weight, weight.detach()),
     "function": MaskBackward.apply,
@@ -117,6 +130,9 @@ ATTACHED = {
     "product": lambda weight: weight * TRAINED,
     "scaled product": lambda weight: weight * TRAINED / weight.detach().norm(),
     "noisy product": lambda weight: weight * TRAINED * NOISE.uniform(0.5, 2),
+    "zero block": zero_block,
+    "copy": torch.clone,
+    "flipped product": lambda weight: weight * TRAINED * NOISE.choice([-1.0, 1.0]),
     "straight through": lambda weight: weight + (weight.sign() / 8 - weight).detach(),
     "clamped": lambda weight: weight.clamp(-0.05, 0.05),
     "largest": lambda weight: weight * (weight.abs() > weight.abs().median()),

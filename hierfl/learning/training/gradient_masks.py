@@ -34,6 +34,9 @@ type Gradients = tuple[torch.Tensor | None, ...]
 MIN_LOSS_CHANGE = 1e-5
 """The loss depends on weights that change it by more than this share; less may be rounding."""
 
+REPEATED_VALUES = (-1, 1, 1, -1) * 4
+"""Each must give its first loss again, which a model that flips a coin does once in 65,536."""
+
 RANDOM_WEIGHT = 0.05
 """The deviation of the random weights with which a forward pass is tried."""
 
@@ -91,17 +94,19 @@ def _count_detached_weights(trainer: DeviceTrainer, zeros: np.ndarray) -> dict[s
     def draw_weights() -> np.ndarray:
         return RANDOM_WEIGHT * rng.standard_normal(len(start), np.float32)
 
+    def compute_loss(base: np.ndarray, entries: np.ndarray, value: float) -> float:
+        model.weights[:] = base
+        model.weights[entries] = value
+        return trainer.try_minibatch(np.random.default_rng(0))
+
     def changes_loss(base: np.ndarray, entries: np.ndarray) -> bool:
         # Equal magnitudes keep a detached norm as it is.
-        losses = []
-        for value in (1, -1, 1):
-            model.weights[:] = base
-            model.weights[entries] = value
-            losses.append(trainer.try_minibatch(np.random.default_rng(0)))
-        first, opposite, repeated = losses
+        losses = {value: compute_loss(base, entries, value) for value in (1, -1)}
         # With a random generator of the user's own, the loss differs anyway.
-        is_repeatable = math.isclose(first, repeated, rel_tol=MIN_LOSS_CHANGE)
-        return is_repeatable and abs(opposite - first) > MIN_LOSS_CHANGE * abs(first)
+        return abs(losses[-1] - losses[1]) > MIN_LOSS_CHANGE * abs(losses[1]) and all(
+            math.isclose(compute_loss(base, entries, value), losses[value], rel_tol=MIN_LOSS_CHANGE)
+            for value in REPEATED_VALUES
+        )
 
     try:
         with OptionalTrial("the model with random weights"):
@@ -156,7 +161,7 @@ def _find_masked_entries(trainer: DeviceTrainer, rng: np.random.Generator) -> np
 
 
 def _iter_parameter_uses(loss: torch.Tensor) -> Iterator[tuple[Node, torch.Tensor]]:
-    """Yield each operation behind a loss that takes a leaf and no other tensor with a gradient."""
+    """Yield each operation behind a loss whose only input with a gradient is a leaf or its copy."""
     waiting = [loss.grad_fn] if loss.grad_fn else []
     seen = {*waiting}
     while waiting:
@@ -164,8 +169,16 @@ def _iter_parameter_uses(loss: torch.Tensor) -> Iterator[tuple[Node, torch.Tenso
         inputs = {node for node, _ in operation.next_functions if node is not None}
         waiting += inputs - seen
         seen |= inputs
-        if len(inputs) == 1 and (leaf := getattr(inputs.pop(), "variable", None)) is not None:
-            yield operation, leaf
+        if len(inputs) == 1 and not _is_copy(operation):
+            source = inputs.pop()
+            while _is_copy(source) and (copied := source.next_functions[0][0]) is not None:
+                source = copied
+            if (leaf := getattr(source, "variable", None)) is not None:
+                yield operation, leaf
+
+
+def _is_copy(operation: Node) -> bool:
+    return operation.name() == "CloneBackward0"
 
 
 def _has_hooks(parameter: torch.Tensor) -> bool:
