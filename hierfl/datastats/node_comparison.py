@@ -33,6 +33,7 @@ from hierfl.datastats.mismatches import (
 )
 from hierfl.datastats.name_matching import ABSENT_COLUMN, match_column_names
 from hierfl.datastats.profile import (
+    LEVEL_STEP,
     ColumnRange,
     ColumnRanges,
     count_time_steps,
@@ -301,25 +302,26 @@ def _check_input_sizes(
 
 
 def _find_huge_summed_inputs(config: Config, facts: Mapping[str, Facts]) -> set[str]:
-    """Return the devices whose lowest level is far above the others' highest, by `INPUT_LEVEL`."""
+    """Return the devices whose lowest and highest `INPUT_LEVEL` both far exceed the others'."""
     sums = {node: one.profile.summed_input_level for node, one in facts.items() if one.profile}
     # The merged summary, with which a device compares its own, has that device too.
     parts = [sums[OTHER_NODES_LABEL]] if OTHER_NODES_LABEL in sums else [*sums.values()]
-    count = sum(devices for devices, _, _ in parts)
-    total = sum(high for _, _, high in parts)
+    count, total_low, total_high = (sum(part[term] for part in parts) for term in range(3))
     if count < 2:
         return set()
 
-    def is_huge(low: float) -> bool:
-        # Subtracting `low` instead of `high` spares a late device, which is not in the sum.
-        usual = (total - low) / (count - 1)
-        # The others count as at least 1, so that one with tiny inputs makes no other one huge.
-        return low - max(usual, 0) > math.log2(MAX_INPUT_RATIO)
+    def is_huge(low: float, high: float) -> bool:
+        usual_low = (total_low - low) / (count - 1)
+        # The others' highest level counts as at least 1: inputs of ordinary size are never huge.
+        usual_high = max((total_high - high) / (count - 1), 0)
+        excess = min(low - usual_low, high - usual_high) - LEVEL_STEP  # less the rounding
+        return excess > math.log2(MAX_INPUT_RATIO)
 
     return {
         node
-        for node, (devices, low, _) in sums.items()
-        if devices == 1 and node in config.tree.devices and is_huge(low)
+        for node, (devices, low, high) in sums.items()
+        if devices == 1 and node in config.tree.devices
+        if is_huge(low, high)
     }
 
 

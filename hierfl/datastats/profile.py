@@ -169,6 +169,9 @@ def to_range_sum(usual: ColumnRange) -> RangeSum:
 INPUT_LEVEL = "log2 of the inputs' level"
 """The name in `DataProfile.range_sums` of the lowest and the highest level of all inputs."""
 
+LEVEL_STEP = 0.25
+"""The logarithms of `INPUT_LEVEL` are rounded to multiples of this."""
+
 
 def summarize_input_level(inputs: Iterable[ColumnRange]) -> dict[str, RangeSum]:
     """Return a device's terms of `INPUT_LEVEL`.
@@ -181,7 +184,8 @@ def summarize_input_level(inputs: Iterable[ColumnRange]) -> dict[str, RangeSum]:
     levels = [level for one in inputs for level in (one.min_level, one.max_level) if level]
     if not levels:  # the devices of a sum must have the same names
         return {INPUT_LEVEL: (0.0,) * RANGE_SUM_TERMS}
-    low, high = (round(4 * math.log2(level)) / 4 for level in (min(levels), max(levels)))
+    extremes = (math.log2(min(levels)), math.log2(max(levels)))
+    low, high = (LEVEL_STEP * round(exponent / LEVEL_STEP) for exponent in extremes)
     return {INPUT_LEVEL: (1.0, 0.0, low, high, 0.0, 0.0)}
 
 
