@@ -66,10 +66,13 @@ class DevicePlacement:
             skipped=(),
         )
 
+    def to_json(self) -> dict[str, object]:
+        """Return the placement as plain data, without the fields that are empty."""
+        return {name: value for name, value in asdict(self).items() if value}
+
     def to_text(self) -> str:
-        """Return the placement as JSON, without the fields that are empty."""
-        values = {name: value for name, value in asdict(self).items() if value}
-        return json.dumps(values, separators=(",", ":"))
+        """Return `to_json` as text."""
+        return json.dumps(self.to_json(), separators=(",", ":"))
 
     @classmethod
     def from_text(cls, text: str) -> DevicePlacement:

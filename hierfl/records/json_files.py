@@ -7,13 +7,17 @@ A reader gets a function that converts the parsed object to the file's type, suc
 from __future__ import annotations
 
 import json
+import logging
 import math
-from collections.abc import Callable, Mapping
+import os
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
 from hierfl.errors import ConfigError, PayloadError
 from hierfl.process.replace_file import replace_file
+
+log = logging.getLogger(__name__)
 
 JsonRow = Mapping[str, Any]
 """A parsed JSON object, such as a line of metrics.jsonl."""
@@ -92,6 +96,34 @@ def write_record(
         OSError: if the file cannot be written; it is then unchanged.
     """
     replace_file(file, encode_record(content, indent), durable=durable)
+
+
+def append_record_line(file: Path, content: Any) -> None:
+    """Append plain data to a JSON Lines file as a compact line.
+
+    Raises:
+        OSError: if the file cannot be written.
+    """
+    line = json.dumps(content, separators=(",", ":"), allow_nan=False) + "\n"
+    with file.open("a+b") as stream:
+        if stream.tell():
+            stream.seek(-1, os.SEEK_END)
+            if stream.read(1) != b"\n":  # the last process was killed within a line
+                line = "\n" + line
+        stream.write(line.encode())
+
+
+def iterate_record_lines[T](file: Path, convert: Callable[[Any], T]) -> Iterator[T]:
+    """Yield the valid lines of a JSON Lines file that must exist, and log the damaged ones.
+
+    Raises:
+        OSError: if the file cannot be read.
+    """
+    for line in filter(None, file.read_bytes().splitlines()):
+        if (record := find_record(line, convert)) is None:
+            log.warning("a damaged line in %s is left out: %.80r", file.name, line)
+        else:
+            yield record
 
 
 def encode_record(content: Any, indent: int | None = None) -> bytes:

@@ -5,16 +5,16 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from hierfl.checkpoint.store import make_private_folder
-from hierfl.errors import PayloadError
 from hierfl.file_names import NodeFiles
 from hierfl.protocol.placement import DevicePlacement
+from hierfl.records.json_files import JsonRow, append_record_line, iterate_record_lines
+from hierfl.typed_json import validate_json_value
 
 log = logging.getLogger(__name__)
 
@@ -38,17 +38,10 @@ def get_placement_record_path(folder: Path, parent: str) -> Path:
 
 def append_placement(path: Path, round_: int, record: PlacementRecord) -> None:
     """Append a round's placement to a record; if that fails, log an error."""
-    placement = json.loads(record.placement.to_text())
-    values = {"round": round_, "placement": placement, "missing": [*record.missing]}
-    line = json.dumps(values, separators=(",", ":")) + "\n"
+    line = {"round": round_, "placement": record.placement.to_json(), "missing": [*record.missing]}
     try:
         make_private_folder(path.parent)
-        with path.open("a+b") as file:
-            if file.tell():
-                file.seek(-1, 2)
-                if file.read(1) != b"\n":  # the last process was killed within a line
-                    file.write(b"\n")
-            file.write(line.encode())
+        append_record_line(path, line)
     except OSError as error:
         log.error("round %d is missing in %s: %s", round_, path, error.strerror)
 
@@ -61,12 +54,9 @@ def read_placements(path: Path) -> dict[int, PlacementRecord]:
     Raises:
         OSError: if the file cannot be read.
     """
-    placements = {}
-    for text in path.read_bytes().splitlines():
-        try:
-            line = json.loads(text)
-            placement = DevicePlacement.from_text(json.dumps(line["placement"]))
-            placements[int(line["round"])] = PlacementRecord(placement, [*line["missing"]])
-        except (ValueError, KeyError, TypeError, RecursionError, PayloadError):
-            log.warning("a damaged line in %s is left out: %.80r", path.name, text)
-    return placements
+    return dict(iterate_record_lines(path, _parse_line))
+
+
+def _parse_line(line: JsonRow) -> tuple[int, PlacementRecord]:
+    placement = validate_json_value(DevicePlacement, line["placement"])
+    return int(line["round"]), PlacementRecord(placement, [*line["missing"]])

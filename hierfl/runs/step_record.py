@@ -5,16 +5,16 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from hierfl.checkpoint.store import make_private_folder
 from hierfl.file_names import NodeFiles
+from hierfl.records.json_files import JsonRow, append_record_line, iterate_record_lines
 
 log = logging.getLogger(__name__)
 
@@ -122,10 +122,7 @@ class StepRecordWriter:
         path = NodeFiles(self._state_folder / run, self._edge).step_record
         try:
             make_private_folder(path.parent)
-            with path.open("a", encoding="utf-8") as file:
-                if self._examples is None and file.tell():
-                    file.write("\n")  # the last process may have been killed within a line
-                file.write(json.dumps(self._encode_round(record), separators=(",", ":")) + "\n")
+            append_record_line(path, self._encode_round(record))
         except OSError as error:
             log.error("round %d is missing in %s: %s", record.round, path, error.strerror)
             self._examples = None
@@ -163,39 +160,45 @@ def read_step_record(path: Path) -> dict[int, RoundRecord]:
     Raises:
         OSError: the file cannot be read.
     """
-    lines = path.read_bytes().splitlines()
     rounds: dict[int, RoundRecord] = {}
-    for record in _parse_rounds(line for line in lines if line):
+    for record in iterate_record_lines(path, _RoundParser().parse_line):
         earlier = rounds.get(record.round, record)
         differs = earlier.has_other_attempt or (bool(earlier.decisions) and earlier != record)
         rounds[record.round] = replace(record, has_other_attempt=differs)
     return rounds
 
 
-def _parse_rounds(lines: Iterable[bytes]) -> Iterator[RoundRecord]:
-    examples: Mapping[str, int] = {}
-    for text in lines:
-        try:
-            line = json.loads(text)
-            voters_by_step = {}
-            for step, change in line.get("from", {"1": {}}).items():
-                examples = {str(k): int(v) for k, v in change.get("examples", examples).items()}
-                absent, late = (tuple(map(str, change.get(key, ()))) for key in ("absent", "late"))
-                voters_by_step[int(step)] = StepVoters(examples, absent, late)
-            digits = str(line["decisions"])
-            decisions = [int(digits[i : i + 8], 16) for i in range(0, len(digits), 8)]
-            record = RoundRecord(int(line["round"]), str(line["base"]), voters_by_step, decisions)
-            sampled = tuple(map(str, line.get("sampled", ())))
-            resets = {str(name): int(number) for name, number in line.get("resets", {}).items()}
-            if "openers" in line:
-                record = replace(record, openers=[*map(str, line["openers"])])
-            late_ballots = _parse_late_ballots(line)
-            yield replace(record, sampled=sampled, late_ballots=late_ballots, resets=resets)
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-            log.warning("a damaged line in a record of steps is left out: %.80r", text)
+class _RoundParser:
+    """Converts the lines of a record in their order, and carries the sample counts forward."""
+
+    def __init__(self) -> None:
+        self._examples: Mapping[str, int] = {}
+
+    def parse_line(self, line: JsonRow) -> RoundRecord:
+        voters_by_step = {
+            int(step): self._parse_voters(change)
+            for step, change in line.get("from", {"1": {}}).items()
+        }
+        digits = str(line["decisions"])
+        return RoundRecord(
+            int(line["round"]),
+            str(line["base"]),
+            voters_by_step,
+            decisions=[int(digits[i : i + 8], 16) for i in range(0, len(digits), 8)],
+            sampled=tuple(map(str, line.get("sampled", ()))),
+            late_ballots=_parse_late_ballots(line),
+            resets={str(name): int(number) for name, number in line.get("resets", {}).items()},
+            openers=[*map(str, line["openers"])] if "openers" in line else None,
+        )
+
+    def _parse_voters(self, change: JsonRow) -> StepVoters:
+        examples = change.get("examples", self._examples)
+        self._examples = {str(device): int(count) for device, count in examples.items()}
+        absent, late = (tuple(map(str, change.get(key, ()))) for key in ("absent", "late"))
+        return StepVoters(self._examples, absent, late)
 
 
-def _parse_late_ballots(line: Mapping[str, Any]) -> list[LateBallot] | None:
+def _parse_late_ballots(line: JsonRow) -> list[LateBallot] | None:
     if "late_ballots" not in line:
         return None
     return [

@@ -20,32 +20,29 @@ def list_modules():
     return [file for file in files if file.parent.name not in ("records", "migrate")]
 
 
-def find_parsed_files(source):
-    """Return the functions that parse a file as JSON, in a module that knows a run's files."""
-    if "RunFiles" not in source and 'with_suffix(".json")' not in source:
-        return []
-    found = []
-    for function in ast.walk(ast.parse(source)):
-        if isinstance(function, ast.FunctionDef):
-            calls = [
-                node.func
-                for node in ast.walk(function)
-                if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)
-            ]
-            parses = any(call.attr in PARSERS and ("json" in ast.unparse(call)) for call in calls)
-            if parses and any(call.attr in FILE_READERS for call in calls):
-                found.append(function.name)
-    return found
+def parses_files(source):
+    """Return whether a module knows the files of a run, reads some file, and parses JSON."""
+    if not any(word in source for word in ("RunFiles", "NodeFiles", 'with_suffix(".json")')):
+        return False
+    calls = [
+        node.func
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)
+    ]
+    parses = any(call.attr in PARSERS and "json" in ast.unparse(call) for call in calls)
+    return parses and any(call.attr in FILE_READERS for call in calls)
 
 
 def test_no_other_module_parses_the_files_of_a_run():
     found = {
-        str(file.relative_to(ROOT)): functions
-        for file in list_modules()
-        if (functions := find_parsed_files(file.read_text()))
+        str(file.relative_to(ROOT)) for file in list_modules() if parses_files(file.read_text())
     }
-    # The load test reads its own settings, and a process its launcher's copy of the user's code.
-    assert found == {"deploy/loadtest/node.py": ["main"], "hierfl/code_copy.py": ["load"]}
+    assert found == {
+        "clients/micro/board_folder.py",  # a board's own settings
+        "deploy/loadtest/node.py",  # the load test's own settings
+        "hierfl/code_copy.py",  # the launcher's copy of the user's code
+        "hierfl/runs/model_folder.py",  # facts that are in memory
+    }
 
 
 @pytest.mark.parametrize(
@@ -54,7 +51,8 @@ def test_no_other_module_parses_the_files_of_a_run():
         "json.loads((run / RunFiles.SUMMARY).read_bytes())",
         "text = (run / RunFiles.SCOPE).read_text(); Scope.model_validate_json(text)",
         'json.load(weights.with_suffix(".json").open())',
+        "parse(NodeFiles(run).step_record.read_bytes())\ndef parse(text): json.loads(text)",
     ],
 )
 def test_a_second_parser_is_found(body):
-    assert find_parsed_files(f"def read(run):\n    {body}") == ["read"]
+    assert parses_files(f"def read(run):\n    {body}")
