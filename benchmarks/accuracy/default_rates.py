@@ -129,7 +129,9 @@ def table(trials: Sequence[ExperimentTrial]) -> str:
         runs = filter_trials(trials, row=row, lr=lr)
         config = resolve_config(runs[0].config)
         rate = "measured" if find_search_lr(config) else f"{config.algorithm.lr:g}"
-        bits = compute_uplink_bits(runs[0].read_summary())
+        summary = runs[0].read_summary()
+        assert summary is not None
+        bits = compute_uplink_bits(summary)
         accuracies = [
             format_mean_and_std(summarize_final_metric(filter_trials(runs, column=column)))
             for column in columns
@@ -153,7 +155,7 @@ def main() -> None:
     chosen = trials(arguments)
     with ProcessManager() as processes:
         for at, trial, left in run_trials(chosen, arguments.jobs, processes):
-            accuracy = f"{trial.read_summary()['accuracy']:.2%}"
+            accuracy = f"{trial.read_outcome().score:.2%}"
             print(f"{at} {', '.join(trial.setting.values())}: {accuracy}{left}", flush=True)
     text = table(chosen)
     (arguments.out / "table.md").write_text(text + "\n")

@@ -202,9 +202,9 @@ def _move_to_pilots(trial: ExperimentTrial) -> None:
 def _has_missed_time(trial: ExperimentTrial, seconds: float) -> bool:
     """Return whether a trial has run all of its rounds, in a time that is far from `seconds`."""
     summary = trial.read_summary()
-    if not summary or summary.get("stopped"):
+    if not summary or summary.stopped:
         return False
-    return bool(abs(summary["wall_s"] - seconds) > MAX_MISSED_SHARE * seconds)
+    return abs(summary.wall_s - seconds) > MAX_MISSED_SHARE * seconds
 
 
 def fit_rounds(pilot: ExperimentTrial, seconds: float) -> int:
@@ -220,13 +220,13 @@ def fit_rounds(pilot: ExperimentTrial, seconds: float) -> int:
             f"Correct the settings of {pilot.setting['algorithm']}, or repeat the command.",
         )
     rows, _ = read_metrics(pilot.folder / RunFiles.METRICS)
-    round_s = summary["wall_s"] / summary["rounds"]
+    round_s = summary.wall_s / summary.rounds
     # Every run has one first round, which includes the warm-up of PyTorch, and one ending.
     if len(rows) > 1 and rows[-1]["wall_s"] > rows[0]["wall_s"]:
         round_s = (rows[-1]["wall_s"] - rows[0]["wall_s"]) / (rows[-1]["round"] - rows[0]["round"])
     if not round_s:
         raise ConfigError("--time", "the simulated rounds take no time", "Raise `speeds`.")
-    rounds: float = summary["rounds"] + (seconds - summary["wall_s"]) / round_s
+    rounds: float = summary.rounds + (seconds - summary.wall_s) / round_s
     return max(1, round(rounds))
 
 
@@ -237,9 +237,9 @@ def describe_given_time(trials: Sequence[ExperimentTrial]) -> list[str]:
     seconds = float(trials[0].setting[TIME_KEY])
     notes = [f"Each algorithm got the rounds that fit into {seconds:g} s at its pilot's pace."]
     for trial in trials:
-        if _has_missed_time(trial, seconds):
+        if _has_missed_time(trial, seconds) and (summary := trial.read_summary()):
             notes.append(
-                f"{trial.folder.name} took {trial.read_summary()['wall_s']:.4g} s: the machines' "
+                f"{trial.folder.name} took {summary.wall_s:.4g} s: the machines' "
                 "pace varies, or its rounds are too long. A longer --time evens out both."
             )
     return notes

@@ -72,7 +72,7 @@ def write_experiment_plot(
     Returns:
         A line that names the file, or says that matplotlib is missing.
     """
-    metric = get_ranking_metric(next(trial for trial in trials if trial.read_summary()))
+    metric = get_ranking_metric(*trials)
     columns = {
         title: [run for run in runs if metric in run.metrics.names()]
         for title, runs in columns.items()

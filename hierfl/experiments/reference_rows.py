@@ -6,7 +6,7 @@ own data only; for the second, one model trains on the data of all devices toget
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -16,10 +16,10 @@ from hierfl.experiments.stale_runs import REFERENCES_FILE
 from hierfl.experiments.table import (
     SETTING_COLUMNS,
     ExperimentTable,
+    choose_default_metric,
     choose_table_metrics,
     compute_mean_and_std,
     format_mean_and_std,
-    get_default_metric,
     get_metric_key,
 )
 from hierfl.experiments.trials import ExperimentTrial, filter_trials, list_setting_values
@@ -29,6 +29,7 @@ from hierfl.numerics.layout import Layout
 from hierfl.preflight.adaptation import count_run_gradients
 from hierfl.records.json_files import find_record, write_record
 from hierfl.records.metrics import get_column_name
+from hierfl.records.summary import Summary
 from hierfl.runs.folder import report_write_errors
 
 REFERENCES_FORMAT = 2
@@ -52,7 +53,7 @@ def add_reference_rows(
         return table
     algorithm = trained[0].setting["algorithm"]
     shown = choose_table_metrics(trials, metrics)
-    default_metric = get_default_metric(next(trial for trial in trials if trial.read_summary()))
+    default_metric = choose_default_metric(trials)
     trials_by_split = {
         split: filter_trials(trials, algorithm=algorithm, split=split)
         for split in list_setting_values(trials, "split")
@@ -120,12 +121,12 @@ def train_missing_references(trials: Sequence[ExperimentTrial], progress: bool =
             write_record(trial.folder / REFERENCES_FILE, content)
 
 
-def _count_gradients(summary: Mapping[str, Any], config: Config, layout: Layout) -> int:
+def _count_gradients(summary: Summary | None, config: Config, layout: Layout) -> int:
     """Return a device's gradients in a run; with `round_time`, only its summary has the steps."""
     planned = count_run_gradients(config, layout)
     if not (config.algorithm.round_time and summary):
         return planned
-    return max(1, int(planned * summary["steps"] / config.steps_after(config.algorithm.rounds)))
+    return max(1, int(planned * summary.steps / config.steps_after(config.algorithm.rounds)))
 
 
 def summarize_reference(seeds: Sequence[ExperimentTrial], kind: str, column: str) -> dict[str, Any]:

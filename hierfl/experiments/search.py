@@ -277,7 +277,7 @@ def _compute_rank_key(trial: ExperimentTrial) -> tuple[bool, float, float]:
     if value is None:
         return True, math.inf, loss
     lacks_devices = bool(describe_final_gap(trial))
-    signed_value = -value if is_higher_better(trial) else value
+    signed_value = -value if is_higher_better(metric, trial.config) else value
     return lacks_devices, signed_value, loss
 
 

@@ -31,7 +31,8 @@ from hierfl.experiments.trials import ExperimentTrial, filter_trials, list_setti
 from hierfl.file_names import RunFiles
 from hierfl.quoting import format_csv_line
 from hierfl.records.json_files import dump_strict_json
-from hierfl.records.metrics import get_column_name, read_metrics
+from hierfl.records.metrics import ACCURACY_SUFFIXES, METRIC_MODES, get_column_name, read_metrics
+from hierfl.records.summary import Summary
 from hierfl.report.sections import list_metric_columns
 from hierfl.runs.folder import report_write_errors
 from hierfl.runs.results import Metrics, load_run_result
@@ -40,8 +41,6 @@ from hierfl.units import format_count
 ACCURACY = "accuracy"
 LOSS = "loss"
 SEED = "seed"
-
-APP_ACCURACY_SUFFIXES = (ACCURACY, "_acc")
 
 SETTING_COLUMNS = ("algorithm", "lr", "rounds")
 """The columns of a comparison that come before the splits' columns."""
@@ -191,16 +190,16 @@ def build_comparison_table(
     Raises:
         ConfigError: if no run has one of `metrics`.
     """
-    done = [trial for trial in trials if trial.read_summary()]
-    config = done[0].config
-    first = done[0].read_summary()
+    config, first = next(
+        (trial.config, summary) for trial in trials if (summary := trial.read_summary())
+    )
     seeds = list_setting_values(trials, SEED)
     failed = collect_failures(trials)
     splits = {trial.setting["split"]: dump_partition(trial.config) for trial in trials}
     columns = _ComparisonColumns(
         metrics=choose_table_metrics(trials, metrics),
         has_labels=any(trial.label for trial in trials),
-        default_metric=get_default_metric(done[0]),
+        default_metric=choose_default_metric(trials),
         splits=splits,
         is_timed=has_comparable_times(trials),
         target=_make_target_columns(trials, target),
@@ -214,15 +213,18 @@ def build_comparison_table(
         "name": config.name,
         "dataset": config.data_name,
         "validation": config.data.validation,
-        **{key: first[key] for key in ("model", "parameters", "edges", "devices")},
+        "model": first.model,
+        "parameters": first.parameters,
+        "edges": first.edges,
+        "devices": first.devices,
         "seeds": [int(seed) for seed in seeds],
         "splits": splits,
         "algorithms": {name: row.json_content for name, row in rows.items()},
         "failed": failed,
     }
     notes = [
-        f"{_describe_training(config, first)}; {format_count(first['edges'], 'edge')}, "
-        f"{format_count(first['devices'], 'device')}.",
+        f"{_describe_training(config, first)}; {format_count(first.edges, 'edge')}, "
+        f"{format_count(first.devices, 'device')}.",
         _format_metric_note(columns.metrics, config, seeds),
         *_list_comparison_notes(trials, columns),
     ]
@@ -238,9 +240,8 @@ def choose_table_metrics(trials: Sequence[ExperimentTrial], metrics: Sequence[st
     Raises:
         ConfigError: if no run has one of `metrics`.
     """
-    done = [trial for trial in trials if trial.read_summary()]
-    known = [name for trial in done for name in read_final_metrics(trial)]
-    return resolve_metric_columns(metrics, known, "--metrics") or [get_ranking_metric(done[0])]
+    known = [name for trial in trials for name in read_final_metrics(trial)]
+    return resolve_metric_columns(metrics, known, "--metrics") or [get_ranking_metric(*trials)]
 
 
 def resolve_metric_columns(metrics: Sequence[str], known: Sequence[str], option: str) -> list[str]:
@@ -260,10 +261,10 @@ def resolve_metric_columns(metrics: Sequence[str], known: Sequence[str], option:
     return [*dict.fromkeys(columns)]
 
 
-def _describe_training(config: Config, summary: Mapping[str, Any]) -> str:
+def _describe_training(config: Config, summary: Summary) -> str:
     """Return the model with its size, and the data unless the same task brings both."""
-    model = f"{summary['model']} ({format_count(summary['parameters'], 'parameter')})"
-    return model if config.data_name == summary["model"] else f"{model} on {config.data_name}"
+    model = f"{summary.model} ({format_count(summary.parameters, 'parameter')})"
+    return model if config.data_name == summary.model else f"{model} on {config.data_name}"
 
 
 def _build_algorithm_row(
@@ -338,8 +339,8 @@ def _count_rounds_and_steps(trials: Sequence[ExperimentTrial]) -> tuple[int | No
     summaries = [summary for trial in trials if (summary := trial.read_summary())]
     if not summaries:
         return None, None
-    rounds = fmean(summary["rounds"] for summary in summaries)
-    steps = fmean(summary["steps"] for summary in summaries)
+    rounds = fmean(summary.rounds for summary in summaries)
+    steps = fmean(summary.steps for summary in summaries)
     return round(rounds), round(steps / rounds)
 
 
@@ -355,7 +356,7 @@ def _compute_mean_traffic(
         ),
     }
     if is_timed:
-        means["wall_s"] = compute_mean([summary["wall_s"] for summary in summaries])
+        means["wall_s"] = compute_mean([summary.wall_s for summary in summaries])
     return means
 
 
@@ -419,14 +420,14 @@ def build_sweep_table(
     `accuracy` is the final accuracy from 0 to 1, as mean and sample standard deviation over seeds
     (null for one seed), or null if the task has no accuracy. `loss` and `bytes` (a device's payload
     up and down) are means over seeds, or null if any seed's value is unknown or not finite. The
-    same holds for any other `evaluate.metric`, and for each metric of a Flower app. `failed` has
+    same holds for any other ranking metric, and for each metric of a Flower app. `failed` has
     the reason for each failed run, by folder name. With a `target`, `to_target` has the result of
     `TargetColumns.measure_costs`.
     """
     keys = [key for key in trials[0].setting if key != SEED]
     columns = _SweepColumns(
         varied=[key for key in keys if len(list_setting_values(trials, key)) > 1],
-        has_accuracy=any(ACCURACY in trial.read_summary() for trial in trials),
+        has_accuracy=choose_default_metric(trials) == ACCURACY,
         extra=_list_extra_columns(trials),
         target=_make_target_columns(trials, target),
         machines=MachineColumns.from_trials(trials),
@@ -555,12 +556,12 @@ def _make_target_columns(
     """Return the columns for a target of the ranking metric; None without a target."""
     if target is None:
         return None
-    done = next(trial for trial in trials if trial.read_summary())
+    metric = get_ranking_metric(*trials)
     machine_columns = MachineColumns.from_trials(trials)
     return TargetColumns(
-        get_ranking_metric(done),
+        metric,
         target,
-        is_higher_better(done),
+        is_higher_better(metric, trials[0].config),
         has_comparable_times(trials),
         [
             key
@@ -576,8 +577,8 @@ def get_metric_key(metric: str) -> str:
 
 
 def _list_extra_columns(trials: Sequence[ExperimentTrial]) -> list[str]:
-    """Return a sweep's further columns: `evaluate.metric` or an app's metrics, and the time."""
-    names = [get_column_name(trials[0].config.evaluate.metric)]
+    """Return a sweep's further columns: the ranking metric or an app's metrics, and the time."""
+    names = [get_ranking_metric(*trials)]
     if trials[0].config.app is not None:
         names = list_metric_columns(
             [load_run_result(trial.folder) for trial in trials if trial.read_summary()]
@@ -633,29 +634,29 @@ def read_final_metrics(trial: ExperimentTrial) -> Mapping[str, float | None]:
     return trial.read_outcome().final_columns
 
 
-def get_ranking_metric(trial: ExperimentTrial) -> str:
-    """Return the metric that ranks a trial: `evaluate.metric` if set, else accuracy or loss."""
-    evaluate = trial.config.evaluate
-    is_chosen = "metric" in evaluate.model_fields_set
-    return get_column_name(evaluate.metric) if is_chosen else get_default_metric(trial)
+def get_ranking_metric(*trials: ExperimentTrial) -> str:
+    """Return the metric that ranks trials: `evaluate.metric` if set, else their main metric.
+
+    If no trial has a score, it is the loss.
+    """
+    evaluate = trials[0].config.evaluate
+    if "metric" in evaluate.model_fields_set:
+        return get_column_name(evaluate.metric)
+    outcomes = (trial.read_outcome() for trial in trials)
+    scored = (outcome for outcome in outcomes if outcome.is_finished and outcome.score is not None)
+    return next((outcome.main_metric for outcome in scored), LOSS)
 
 
-def is_higher_better(trial: ExperimentTrial) -> bool:
-    """Return whether higher values of a trial's ranking metric are better."""
-    metric = get_ranking_metric(trial)
-    if metric == LOSS or trial.config.app is not None:
-        return metric.endswith(APP_ACCURACY_SUFFIXES)
-    return metric == ACCURACY or trial.config.evaluate.higher_is_better
+def is_higher_better(metric: str, config: Config) -> bool:
+    """Return whether higher values of a ranking metric are better."""
+    if config.app is None and metric == get_column_name(config.evaluate.metric):
+        return config.evaluate.higher_is_better
+    return METRIC_MODES.get(metric) == "max" or metric.endswith(ACCURACY_SUFFIXES)
 
 
-def get_default_metric(trial: ExperimentTrial) -> str:
-    """Return accuracy, or else the loss; a Flower app may call them `eval_acc` and `eval_loss`."""
-    summary = trial.read_summary()
-    if trial.config.app is not None and ACCURACY not in summary and summary.get(LOSS) is None:
-        names = [name for name in read_final_metrics(trial) if not name.startswith("train")]
-        accuracies = [name for name in names if name.endswith(APP_ACCURACY_SUFFIXES)]
-        return [*accuracies, *(name for name in names if name.endswith("_loss")), LOSS][0]
-    return ACCURACY if ACCURACY in summary else LOSS
+def choose_default_metric(trials: Sequence[ExperimentTrial]) -> str:
+    """Return the metric that table.json and table.csv always have: accuracy, or else the loss."""
+    return ACCURACY if any(ACCURACY in read_final_metrics(trial) for trial in trials) else LOSS
 
 
 def format_outcome(trial: ExperimentTrial) -> str:
@@ -694,13 +695,13 @@ def collect_failures(trials: Sequence[ExperimentTrial]) -> dict[str, str]:
     return reasons
 
 
-def compute_uplink_bits(summary: Mapping[str, Any]) -> float:
+def compute_uplink_bits(summary: Summary) -> float:
     """Return the payload bits that a device sends to its edge, per coordinate and step.
 
     This is the payload counted on the links, divided by devices * steps * d.
     """
-    sent = 8 * summary["bytes"]["device_up"]
-    return float(sent / (summary["devices"] * summary["steps"] * summary["parameters"]))
+    sent = 8 * summary.bytes["device_up"]
+    return sent / (summary.devices * summary.steps * summary.parameters)
 
 
 def _find_max_learning_rate(trial: ExperimentTrial) -> float | None:

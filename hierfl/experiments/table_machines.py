@@ -11,7 +11,8 @@ from typing import Any
 from hierfl.experiments.trials import ExperimentTrial
 from hierfl.file_names import RunFiles
 from hierfl.records.json_files import JsonRow
-from hierfl.records.metrics import get_bytes_by_link, read_metrics
+from hierfl.records.metrics import ByLink, read_metrics
+from hierfl.records.summary import Summary
 from hierfl.runs.costs import describe_missing_readings, describe_partial_sensors
 from hierfl.runs.host_record import read_host_record
 from hierfl.runs.node_table import read_node_table
@@ -23,10 +24,9 @@ def is_on_hosts(trials: Sequence[ExperimentTrial]) -> bool:
     return any((trial.folder / RunFiles.HOSTS).exists() for trial in trials)
 
 
-def compute_network_bytes(row: JsonRow, summary: Mapping[str, Any]) -> float | None:
-    """Return the IP bytes of a mean device, up and down, in a summary or a line of metrics."""
-    sent = get_bytes_by_link(row, "network_bytes")
-    devices = summary.get("connected_devices") or summary["devices"]
+def compute_network_bytes(sent: ByLink | None, summary: Summary) -> float | None:
+    """Return a mean device's share of the IP bytes `sent` in a run, up and down."""
+    devices = summary.connected_devices or summary.devices
     return (sent["device_up"] + sent["device_down"]) / devices if sent else None
 
 
@@ -99,7 +99,7 @@ class MachineColumns:
         summaries = [trial.read_summary() for trial in trials]
         values = {
             "network_bytes": [
-                compute_network_bytes(end, end) if end else None for end in summaries
+                compute_network_bytes(end.network_bytes, end) if end else None for end in summaries
             ],
             "joules": [get_joules(_read_last_energy(trial)) for trial in trials],
         }

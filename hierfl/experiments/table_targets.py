@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
@@ -14,7 +14,8 @@ from hierfl.experiments.trials import ExperimentTrial
 from hierfl.file_names import RunFiles
 from hierfl.records.coverage import Coverage
 from hierfl.records.json_files import JsonRow
-from hierfl.records.metrics import read_metrics
+from hierfl.records.metrics import get_bytes_by_link, read_metrics
+from hierfl.records.summary import Summary
 from hierfl.runs.results import Metrics
 
 COST_UNITS = {"wall_s": "seconds", "bytes": "MB", "network_bytes": "IP MB", "joules": "joules"}
@@ -151,13 +152,15 @@ class TargetColumns:
         return None if start is None else evaluated[start][0]
 
     def _read_costs(
-        self, trial: ExperimentTrial, row: JsonRow, summary: Mapping[str, Any]
+        self, trial: ExperimentTrial, row: JsonRow, summary: Summary
     ) -> dict[str, float | None]:
         """Return the costs of a trial up to a line of its metrics, by the keys of `COST_UNITS`."""
         return {
             "wall_s": row["wall_s"],
-            "bytes": (row["bytes"]["device_up"] + row["bytes"]["device_down"]) / summary["devices"],
-            "network_bytes": compute_network_bytes(row, summary),
+            "bytes": (row["bytes"]["device_up"] + row["bytes"]["device_down"]) / summary.devices,
+            "network_bytes": compute_network_bytes(
+                get_bytes_by_link(row, "network_bytes"), summary
+            ),
             "joules": get_joules(row),
         }
 

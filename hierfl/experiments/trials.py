@@ -51,7 +51,7 @@ from hierfl.process.replace_file import rename_path, replace_file
 from hierfl.quoting import escape_surrogates, escape_unprintable, format_path_argument
 from hierfl.records.json_files import find_record
 from hierfl.records.summary import Summary
-from hierfl.records.summary_file import read_summary_json
+from hierfl.records.summary_file import read_summary
 from hierfl.runs.code_record import describe_code_change
 from hierfl.runs.earlier_results import has_results, move_results_aside
 from hierfl.runs.folder import RESULT_FILES, claim_run_folder, report_write_errors
@@ -115,20 +115,19 @@ class ExperimentTrial:
         """
         return "__main__:" in self.config.to_yaml()
 
-    def read_summary(self) -> Mapping[str, Any]:
-        """Return the summary of a finished run; it is empty if the run has failed or is excluded.
+    def read_summary(self) -> Summary | None:
+        """Return the summary of a finished run; None if the run has failed or is excluded.
 
         Raises:
             ConfigError: if the summary is damaged.
         """
         if self.exclusion:
-            return {}
-        return read_summary_json(self.folder / RunFiles.SUMMARY) or {}
+            return None
+        return read_summary(self.folder)
 
     def read_outcome(self) -> RunOutcome:
         """Return the run's outcome; an excluded run is not finished. See `read_summary`."""
-        summary = self.read_summary()
-        return RunOutcome(self.folder, Summary.from_json(summary) if summary else None)
+        return RunOutcome(self.folder, self.read_summary(), metric=self.config.evaluate.metric)
 
     def describe_losses(self) -> str:
         """Return which nodes a finished run with `--hosts` has lacked; "" for any other run."""

@@ -44,6 +44,9 @@ METRIC_MODES: dict[str, Literal["min", "max"]] = {
 MAIN_METRICS = ("server_accuracy", "accuracy", "mean_iou", "r2", "mse", "perplexity")
 """Without `evaluate.metric`, the main metric of a run is the first of these that it has."""
 
+ACCURACY_SUFFIXES = ("accuracy", "_acc")
+"""How the names end under which Flower apps report an accuracy."""
+
 
 REQUIRED_LINKS = frozenset(("device_up", "device_down", "edge_up", "edge_down"))
 
@@ -308,12 +311,19 @@ def choose_main_metric(columns: Collection[str], chosen: str = "loss") -> str:
     """Return the column that leads all views of a run.
 
     It is `evaluate.metric`, which is given as `chosen`, else one of `MAIN_METRICS`, else the loss.
+    A Flower app may have other names for its accuracy and its loss.
 
     >>> choose_main_metric(["loss", "f1", "accuracy"]), choose_main_metric(["accuracy", "f1"], "f1")
     ('accuracy', 'f1')
+    >>> choose_main_metric(["train_acc", "eval_loss", "eval_acc"])
+    'eval_acc'
     """
     own = [] if chosen == "loss" else [get_column_name(chosen)]
-    return next((name for name in (*own, *MAIN_METRICS, "loss") if name in columns), "train_loss")
+    evaluated = [name for name in columns if not name.startswith("train")]
+    accuracies = [name for name in evaluated if name.endswith(ACCURACY_SUFFIXES)]
+    losses = [name for name in evaluated if name.endswith("_loss")]
+    preferred = (*own, *MAIN_METRICS, "loss", *accuracies, *losses)
+    return next((name for name in preferred if name in columns), "train_loss")
 
 
 def figures_text(figures: Figures, between: str = "  ") -> str:

@@ -13,10 +13,8 @@ from pathlib import Path
 from hierfl.config.stored_config import read_stored_config
 from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_unprintable
-from hierfl.records.coverage import COVERAGE_KEY
 from hierfl.records.description import read_description
 from hierfl.records.formats import check_folder_format
-from hierfl.records.metrics import get_column_name
 from hierfl.records.run_models import (
     COMMON_MODEL_FOLDER,
     find_last_model,
@@ -115,28 +113,22 @@ class ModelChoice:
         Args:
             best_option: how the reader selects the best model, such as "--best" or "best=True".
         """
-        summary = find_summary(self.folder) or Summary()
-        if worse := summary.worse_than_former:
+        outcome = RunOutcome.from_folder(self.folder)
+        if outcome.summary and (worse := outcome.summary.worse_than_former):
             series = escape_unprintable(str(self.folder.resolve().parent))
             if "reason" in worse:
                 return f"the model before this run may know more; {series} selects the kept one"
             values = _compare_values(worse["metric"], worse.get("former"), worse.get("new"))
             return f"the model before this run is better ({values}); {series} selects the kept one"
-        best = summary.best or {}
-        if self.is_best or best.get("round") in (None, summary.rounds):
+        if self.is_best or (best := outcome.better_round) is None:
             return ""
-        for metric, last_value in summary.figures.items():
-            best_value = best.get(get_column_name(metric) if metric == "round" else metric)
-            if best_value is None or best_value == last_value:
-                continue
-            better = f"the model after round {best['round']}"
-            values = _compare_values(metric, best_value, last_value)
-            if COVERAGE_KEY in best:  # the two values cannot be compared
-                values = f"by {escape_unprintable(metric)}; other devices evaluated the last one"
-            if (self.folder / RunFiles.BEST_WEIGHTS).is_file():
-                return f"{better} is better ({values}); {best_option} selects it"
-            return f"{better} was better ({values}), but only evaluate.keep_best saves it"
-        return ""
+        better = f"the model after round {best.round}"
+        values = _compare_values(best.metric, best.value, best.last_value)
+        if not best.has_same_devices:
+            values = f"by {escape_unprintable(best.metric)}; other devices evaluated the last one"
+        if outcome.best_model:
+            return f"{better} is better ({values}); {best_option} selects it"
+        return f"{better} was better ({values}), but only evaluate.keep_best saves it"
 
 
 def choose_model(folder: Path, best: bool | None) -> ModelChoice:

@@ -15,11 +15,12 @@ from hierfl.config.stored_config import read_stored_config
 from hierfl.file_names import RunFiles
 from hierfl.findings import Finding
 from hierfl.raw_config import get_dotted_value
-from hierfl.records.coverage import Coverage
+from hierfl.records.coverage import COVERAGE_KEY, Coverage
 from hierfl.records.events import RunEvent, read_events
 from hierfl.records.json_files import JsonRow
 from hierfl.records.metrics import (
     choose_main_metric,
+    get_column_name,
     get_line_metrics,
     get_metric_columns,
     read_metrics,
@@ -50,6 +51,25 @@ class FailureCause:
 
     cause: str
     node: str = ""
+
+
+@dataclass(frozen=True)
+class BetterRound:
+    """An earlier round whose model was better than the run's last model.
+
+    Attributes:
+        round: the round after which that model was evaluated.
+        metric: the name of the metric by which the models were compared.
+        value: that model's metric.
+        last_value: the last model's metric; None if it is not finite.
+        has_same_devices: whether the same devices have evaluated both models.
+    """
+
+    round: int
+    metric: str
+    value: float
+    last_value: float | None
+    has_same_devices: bool
 
 
 class RunOutcome:
@@ -136,6 +156,22 @@ class RunOutcome:
         """Whether the model that counts is of an earlier round than the last model."""
         best = self.best_model
         return bool(best and self.last_model and best.round < self.last_model.round)
+
+    @property
+    def better_round(self) -> BetterRound | None:
+        """The best round of a finished run, also if its model was not saved; None: the last one."""
+        summary = self.summary
+        if summary is None or not (best := summary.best):
+            return None
+        if best.get("round") in (None, summary.rounds):
+            return None
+        for metric, last_value in summary.figures.items():
+            # A user's metric named `round` has another key than the round itself.
+            value = best.get(get_column_name(metric) if metric == "round" else metric)
+            if value is not None and value != last_value:
+                has_same_devices = COVERAGE_KEY not in best
+                return BetterRound(best["round"], metric, value, last_value, has_same_devices)
+        return None
 
     @cached_property
     def main_metric(self) -> str:

@@ -14,7 +14,7 @@ from hierfl.encoding import format_path
 from hierfl.errors import ConfigError, IncompatibleReleaseError
 from hierfl.file_names import RunFiles
 from hierfl.quoting import quote_shell_path
-from hierfl.records.coverage import COVERAGE_KEY, Coverage, describe_coverage_gap
+from hierfl.records.coverage import COVERAGE_KEY, Coverage
 from hierfl.records.events import read_events
 from hierfl.records.formats import check_folder_format
 from hierfl.records.json_files import JsonRow
@@ -261,18 +261,16 @@ class RunResult:
         """Return the last values of `main_metric` and the loss, formatted as text, by name."""
         if self.summary is not None and not self.has_score:
             return {}
-        last = {name: self.metrics.last(name) for name in (self.main_metric, "loss")}
+        model = self.outcome.last_model
+        last = model.columns if model else {}
+        if self.main_metric == "train_loss":
+            last = {"train_loss": self.metrics.last("train_loss"), **last}
+        gap = model.coverage_gap if model else ""
         return {
-            name: format_metric(name, value) + self.describe_coverage_gap(name)
-            for name, value in last.items()
-            if value is not None
+            name: format_metric(name, value) + gap
+            for name in (self.main_metric, "loss")
+            if (value := last.get(name)) is not None
         }
-
-    def describe_coverage_gap(self, column: str) -> str:
-        """Return the words that follow a column's last value if it lacks devices; otherwise ""."""
-        if column == "train_loss":
-            return ""
-        return describe_coverage_gap(self.metrics.last(COVERAGE_KEY))
 
     def axis(self, name: str) -> list[float]:
         """Return a plot's x values, one per round; see `X_AXES` and `ENERGY_AXIS`.

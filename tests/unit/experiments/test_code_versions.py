@@ -299,7 +299,7 @@ def test_an_edit_does_not_reach_the_later_trials_of_a_command() -> None:
         for _ in run_trials(trials, 1, processes):
             set_width(2)
         assert not build_table(*trials).failed
-    assert [trial.read_summary()["parameters"] for trial in trials] == [65 * 4 + 5 * 10] * 3
+    assert [trial.read_summary().parameters for trial in trials] == [65 * 4 + 5 * 10] * 3
 
 
 @pytest.mark.slow
@@ -311,7 +311,7 @@ def test_an_unfinished_trial_of_other_code_starts_again(capsys: pytest.CaptureFi
         set_width(2)
         list(run_trials([trial], 1, processes))
     assert "0.1-1 starts again, since its code has changed: edited_w" in capsys.readouterr().err
-    assert trial.read_summary()["parameters"] == 65 * 2 + 3 * 10
+    assert trial.read_summary().parameters == 65 * 2 + 3 * 10
 
 
 @pytest.mark.parametrize(

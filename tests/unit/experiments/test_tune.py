@@ -18,6 +18,7 @@ from hierfl.config import make_config
 from hierfl.experiments.search import _compute_rank_key, compute_rounds_per_stage
 from hierfl.experiments.settings import expand_grid
 from hierfl.experiments.trials import ExperimentTrial, load_trial_config
+from hierfl.records.summary import Summary
 from tests.unit.conftest import Run
 
 
@@ -158,9 +159,9 @@ def test_a_task_without_accuracy_is_tuned_by_its_loss_and_infinity_is_the_worst(
 class Ended(ExperimentTrial):
     figures: Mapping[str, float] = field(default_factory=dict)
 
-    def read_summary(self) -> Mapping[str, object]:
+    def read_summary(self) -> Summary:
         metrics = {name: value for name, value in self.figures.items() if name != "evaluated_on"}
-        return {**self.figures, "metrics": metrics}
+        return Summary.from_json({**self.figures, "metrics": metrics})
 
 
 def test_the_metric_of_the_topology_is_what_counts() -> None:

@@ -138,7 +138,7 @@ def test_any_other_file_is_read_or_refused_in_one_screen(
 def test_a_damaged_run_of_an_experiment_is_named(whole: Path, tmp_path: Path) -> None:
     shutil.copytree(whole, tmp_path / "run")
     trial = ExperimentTrial(load_run(whole).config, tmp_path / "run", {})
-    assert trial.is_done and trial.read_summary()["rounds"] == 3
+    assert trial.is_done and trial.read_summary().rounds == 3
     (tmp_path / "run" / "summary.json").write_text("{")
     with pytest.raises(HierflError, match=r"summary\.json is damaged"):
         trial.read_summary()

@@ -187,6 +187,18 @@ def test_a_target_of_the_loss_is_reached_from_above(tmp_path: Path) -> None:
     assert [row[-1] for row in table.rows] == ["5", "4.5"]  # (1 x 1 + 4 x 2) / 2
 
 
+@pytest.mark.parametrize("build_table", [build_sweep_table, build_comparison_table])
+def test_a_table_leads_with_the_main_metric_of_its_runs(build_table, tmp_path: Path) -> None:
+    trials = write_trials(tmp_path)
+    for file in tmp_path.glob("*/*.json*"):
+        file.write_text(file.read_text().replace('"accuracy"', '"r2"'))
+    assert {run.main_metric for run in load_run_results([trials[0].folder])} == {"r2"}
+    table = build_table(trials, 0.8)
+    assert [row[table.header.index("r2")][:3] for row in table.rows] == ["0.9", "0.8"]
+    assert [row[-1] for row in table.rows] == ["5", "- (1 of 2)"]
+    assert table.records[0]["loss"] == pytest.approx(0.1)
+
+
 def test_impossible_targets_are_refused(tmp_path: Path) -> None:
     for text in ("high", "nan", "%", ""):
         with pytest.raises(ConfigError, match="should be a number"):
