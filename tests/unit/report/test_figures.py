@@ -194,7 +194,8 @@ def test_a_table_leads_with_the_main_metric_of_its_runs(build_table, tmp_path: P
         file.write_text(file.read_text().replace('"accuracy"', '"r2"'))
     assert {run.main_metric for run in load_run_results([trials[0].folder])} == {"r2"}
     table = build_table(trials, 0.8)
-    assert [row[table.header.index("r2")][:3] for row in table.rows] == ["0.9", "0.8"]
+    column = table.header.index("r2" if build_table is build_sweep_table else "iid")
+    assert [row[column][:3] for row in table.rows] == ["0.9", "0.8"]
     assert [row[-1] for row in table.rows] == ["5", "- (1 of 2)"]
     assert table.records[0]["loss"] == pytest.approx(0.1)
 
