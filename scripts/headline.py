@@ -12,7 +12,7 @@ DEFAULT_SETTINGS_ROW = "| equal, noisy | waits for all |"
 """The beginning of the row that the README's claim comes from."""
 
 
-class Seconds(NamedTuple):
+class SeedTimes(NamedTuple):
     """The mean, the shortest and the longest of the seeds' times until 85% accuracy."""
 
     mean: float
@@ -20,12 +20,12 @@ class Seconds(NamedTuple):
     longest: float
 
 
-def read_headline_times() -> tuple[Seconds, Seconds]:
+def read_headline_times() -> tuple[SeedTimes, SeedTimes]:
     """Return the measured times of FedAvg, and of hierfl with its default settings."""
     lines = RESULTS.read_text("utf-8").splitlines()
     (row,) = (line for line in lines if line.startswith(DEFAULT_SETTINGS_ROW))
     cells = re.findall(r"([\d.]+) \(([\d.]+) to ([\d.]+)\)", row)
-    fedavg, default = (Seconds(*map(float, cell)) for cell in cells)
+    fedavg, default = (SeedTimes(*map(float, cell)) for cell in cells)
     return fedavg, default
 
 
