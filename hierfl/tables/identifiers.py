@@ -14,7 +14,6 @@ import numpy as np
 
 from hierfl.numerics.buffers import Array
 from hierfl.tables.cells import parse_number
-from hierfl.tables.common_names import begins_with_name
 
 FREE_TEXT = "free text"
 UNIQUE_TEXTS = "another text in nearly each row"
@@ -23,15 +22,12 @@ PEOPLE = "names or numbers of people"
 MIN_NAMES = 5
 """Fewer different words do not show by their form alone that they are names or notes."""
 
-MIN_CODES = 20
-"""So many codes with one prefix, such as P001 to P020, identify something, whatever the column is
-called. Fewer are often kinds or zones."""
-
+MAX_KINDS = 50
 MIN_ROWS_OF_KIND = 10
-"""Fewer than `MIN_CODES` words that typically fill so many rows are kinds, whatever their form."""
+"""Up to `MAX_KINDS` values that typically fill so many rows are kinds, whatever their form."""
 
-COMMON_NAME_SHARE = 0.25
-"""This share of a column's words with a frequent name shows that the others are names, too."""
+MIN_RARE_WORDS_PER_ROW = 4
+"""Rare words identify if their number is so many times the number of rows that each one fills."""
 
 MIN_UNIQUE_WORDS = 11
 """In a smaller table, each row can have a category of its own."""
@@ -40,15 +36,30 @@ MAX_HEADER_CHARS = 40
 """Only so much of a column's name is matched, which bounds the time of the patterns."""
 
 _PERSONS = "patient|person|participant|volunteer|employee|student|resident|occupant|doctor|nurse"
+_ROLES = (
+    "subject|proband|user|customer|client|member|owner|operator|driver|manager|technician|worker"
+    "|staff|teacher|author|player|passenger|guest|visitor|tenant|physician|surgeon|inspector|who"
+    "|(seen|treated|signed|created|entered|recorded|checked|inspected|approved) ?by|assigned ?to"
+    "|patientin|bewohner|mitarbeiter|kunde|paciente|cliente"
+)
+"""Headers that name people, too, but can be a target's name, as for the segments of customers."""
+
 _KEYS = "name|id|no|nr|num|number|code"
-_PERSON_HEADER_PATTERN = re.compile(rf"(.* )?({_PERSONS})( label)?")
+_PERSON_HEADER_PATTERN = re.compile(rf"(.* )?({_PERSONS})s?( label)?")
+_ROLE_HEADER_PATTERN = re.compile(rf"(.* )?({_ROLES})s?|names?")
+_KEY_HEADER_PATTERN = re.compile(
+    rf"(.* )?(({_PERSONS}|{_ROLES}|account|contact|child|pat|pt|subj)( ?s)? ?({_KEYS}|initial)s?"
+    r"|(sur|nick|first|last|full|given|family|vor|nach) ?names?|mrn|ssn|iban|pid)"
+)
+_ADDRESS_HEADER_PATTERN = re.compile(r"(.* )?(address|street)( line)?( ?\d)?")
+_HOUSE_NUMBER_PATTERN = re.compile(r"^\d+\w?,? [^\W\d]|[^\W\d]\.?,? \d+\w?(,|$)")
+_STREET_PATTERN = re.compile(r"\b(street|st|road|rd|avenue|ave|lane|drive|rue|via|calle)\b")
 
 _PERSONAL_COLUMNS = (
-    (rf"(.* )?({_PERSONS}|subject|user|customer|member|account) ?({_KEYS})", ".", PEOPLE),
-    (r"(.* )?((sur|nick|first|last|full|given|family|vor|nach) ?name|mrn|ssn|iban)", ".", PEOPLE),
+    (_KEY_HEADER_PATTERN.pattern, ".", PEOPLE),
     (_PERSON_HEADER_PATTERN.pattern, r"^[^\W\d]+\W?\d+$", PEOPLE),
     (rf"(.* )?((tele)?phone|mobile|passport)( ({_KEYS}))?", r"(\d\W?\W?){7}", PEOPLE),
-    (r"(.* )?(address|street)", r"\d\w? [^\W\d]{3}|[^\W\d]{3}\.? \d", "addresses"),
+    (_ADDRESS_HEADER_PATTERN.pattern, r"\d\w? [^\W\d]{3}|[^\W\d]{3}\.? \d", "addresses"),
 )
 """A pattern of a header, a pattern of most words, and what a column has if both match."""
 
@@ -58,27 +69,20 @@ _KIND_HEADER_PATTERN = re.compile(
     r"|error|event|diagnosis|disease|condition|weather|sky|outlook|summary|species|breed|variety"
     r"|product|item|model|brand|version|firmware|department|job|occupation|education|city|town"
     r"|country|county|region|district|zone|site|station|location|room|origin|destination|zip"
-    r"|postcode|device|sensor|node|machine|engine|unit|meter|pump|hour|day|week|month)s?"
+    r"|manufacturer|maker|make|vendor|supplier|company|material|colou?r|tool|part|store|shop"
+    r"|neighbou?rhood|province|postcode"
+    r"|device|sensor|node|machine|engine|unit|meter|pump|hour|day|week|month)s?"
     rf"( ({_KEYS}|description))*$"
 )
 """Matches the names of columns whose last word is a kind, a place, a machine or a time."""
 
 _EMAIL_PATTERN = re.compile(r"[^\s@]@[\w-]+\.[^\W\d]{2}")
-_ANSWERS = {
-    "yes",
-    "no",
-    "true",
-    "false",
-    "male",
-    "female",
-    "other",
-    "none",
-    "unknown",
-    "present",
-    "absent",
-    "full time",
-    "part time",
-}
+_ANSWER_PATTERN = re.compile(
+    r".|yes|no|true|false|(fe)?male|(wo)?man|child|adult|other|none|unknown|present|absent"
+    r"|healthy|sick|new|returning|(full|part).time",
+    re.IGNORECASE,
+)
+"""Matches what is said about a person, and names nobody."""
 
 
 def count_words(words: Collection[str], indices: Array) -> Counter[str]:
@@ -104,9 +108,8 @@ def describe_identifying_words(
     >>> describe_identifying_words("weather", {"Light Rain": 20, "Fog": 1})
     ''
     """
-    column = column[:MAX_HEADER_CHARS]
-    header = " ".join(re.findall(r"[^\W_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", column))).lower()
-    words = [word for word in counts if word.casefold() not in _ANSWERS]
+    header = _split_header(column)
+    words = [word for word in counts if not _ANSWER_PATTERN.fullmatch(word)]
     if any(map(_EMAIL_PATTERN.search, words)):
         return "e-mail addresses"
     for header_pattern, word_pattern, content in _PERSONAL_COLUMNS:
@@ -116,34 +119,64 @@ def describe_identifying_words(
     if _are_notes(header, counts):
         return FREE_TEXT
     words = [word for word in words if parse_number(word) is None]
+    rows = sum(counts[word] for word in words)
     if len(words) >= MIN_UNIQUE_WORDS and len(words) > 0.9 * sum(counts.values()):
         return UNIQUE_TEXTS
-    are_kinds = 0 < len(counts) < MIN_CODES and median(counts.values()) >= MIN_ROWS_OF_KIND
-    is_person = bool(_PERSON_HEADER_PATTERN.fullmatch(header))
-    if is_person or header == "name":
-        # A patient can have a few states, and some sensors or activities have names, too.
-        are_many = len(words) >= MIN_NAMES and (is_person or not are_kinds)
-        if are_many or _holds_for_most(_is_full_name, words) or _have_common_names(words):
+    if words and names_person(column):
+        if not is_target or _holds_for_most(_is_full_name, words):
             return PEOPLE
-    if is_target or _KIND_HEADER_PATTERN.search(header):
-        return ""
-    if _have_common_names(words):
-        return PEOPLE
-    if are_kinds:
+        # A patient can have a few states, and the classes of a table can be under `name`.
+        are_people = _PERSON_HEADER_PATTERN.fullmatch(header) or not are_few_and_frequent(counts)
+        return PEOPLE if are_people and len(words) >= MIN_NAMES else ""
+    if is_target or names_kind(column) or are_few_and_frequent(counts):
         return ""
     if len(words) >= MIN_NAMES and _holds_for_most(_is_full_name, words, 0.75):
         return "texts like names of people"
-    prefixes = Counter(word.rstrip("0123456789") for word in words if word[-2:].isdecimal())
-    has_long_codes = len(words) > 2 and _holds_for_most(_is_long_code, words)
-    if has_long_codes or max(prefixes.values(), default=0) >= MIN_CODES:
+    are_numbered = len(words) > MAX_KINDS and all(word[-2:].isdecimal() for word in words)
+    if are_numbered or (len(words) > 2 and _holds_for_most(_is_long_code, words)):
         return "codes like record numbers"
-    return ""
+    rare_rows = len(words) * min(MIN_ROWS_OF_KIND, len(words) / MIN_RARE_WORDS_PER_ROW)
+    return "many rare words" if len(words) >= MIN_UNIQUE_WORDS and rows <= rare_rows else ""
 
 
-def _have_common_names(words: Collection[str]) -> bool:
-    """Return whether enough words begin with a frequent name; one among others can be a brand."""
-    names = sum(map(begins_with_name, words))
-    return names > 0 and names >= max(min(2, len(words)), COMMON_NAME_SHARE * len(words))
+def are_few_and_frequent(counts: Mapping[str, int]) -> bool:
+    """Return whether a column's values are like categories, given the number of rows with each."""
+    return 0 < len(counts) <= MAX_KINDS and median(counts.values()) >= MIN_ROWS_OF_KIND
+
+
+def names_person(column: str) -> bool:
+    """Return whether a column is called like `patient`, `operator_id` or `name`."""
+    patterns = (_PERSON_HEADER_PATTERN, _ROLE_HEADER_PATTERN, _KEY_HEADER_PATTERN)
+    return any(pattern.fullmatch(_split_header(column)) for pattern in patterns)
+
+
+def names_kind(column: str) -> bool:
+    """Return whether a column is called like `weather`, `city_name` or `machine_id`."""
+    return bool(_KIND_HEADER_PATTERN.search(_split_header(column)))
+
+
+def are_names_or_addresses(column: str, cells: Collection[str]) -> bool:
+    """Return whether cells of several words name people or houses, and so are no sentences."""
+    if names_person(column) or _ADDRESS_HEADER_PATTERN.fullmatch(_split_header(column)):
+        return True
+    texts = [cell.strip() for cell in cells if cell.strip()]
+    return _holds_for_most(_is_address, texts) or _holds_for_most(
+        lambda text: _is_full_name(text) and not text.isupper(), texts, 0.75
+    )
+
+
+def _split_header(column: str) -> str:
+    """Return the words of a column's name in lower case, with spaces between them."""
+    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", column[:MAX_HEADER_CHARS])
+    return " ".join(re.findall(r"[^\W_]+", spaced)).lower()
+
+
+def _is_address(text: str) -> bool:
+    """Return whether a text has a house number, and a street or mostly capitalized words."""
+    parts = text.split()
+    has_street = len(parts) < 10 and _STREET_PATTERN.search(text.lower())
+    is_capitalized = 3 * sum(map(str.islower, parts)) < len(parts)
+    return bool((has_street or is_capitalized) and _HOUSE_NUMBER_PATTERN.search(text))
 
 
 def _are_notes(header: str, counts: Mapping[str, int]) -> bool:

@@ -40,6 +40,7 @@ from hierfl.tables.dialect import find_column_positions
 from hierfl.tables.identifiers import (
     FREE_TEXT,
     UNIQUE_TEXTS,
+    are_names_or_addresses,
     count_words,
     describe_identifying_words,
 )
@@ -113,7 +114,8 @@ def classify_table_columns(
             classes[name] = found
         if reason:
             left_out[name] = reason
-        if reason == _FREE_TEXT_REASON and _has_sentences(cells):
+        has_sentences = reason == _FREE_TEXT_REASON and _has_sentences(cells)
+        if has_sentences and not are_names_or_addresses(name, cells):
             texts.append(name)
         if not reason and is_text_column(cells):
             words.append(name)

@@ -22,12 +22,16 @@ from hierfl.numerics.buffers import Array
 from hierfl.scaffold.proposals.column_roles import IDENTIFYING_PREFIX, ROW_NUMBER_REASON
 from hierfl.scaffold.proposals.row_order import MIN_PROBED_ROWS
 from hierfl.tables.cells import is_missing, parse_number_any_decimal
+from hierfl.tables.columns import is_text_column
 from hierfl.tables.csv_file import CsvFile, collect_sample_cells
-from hierfl.tables.identifiers import MIN_CODES
+from hierfl.tables.identifiers import are_few_and_frequent, names_kind, names_person
 
 IDENTIFIER_REASON = "it is an identifier"
 
 MIN_SERIES = 3
+
+MIN_CODES = 20
+"""So many codes with one prefix, such as P001 to P020, can identify under any header."""
 
 _PEOPLE = "patient|subject|participant|volunteer"
 _OWNERS = "person|user|customer|client|employee|student|member|account|household"
@@ -42,6 +46,9 @@ _KINDS = ".*type|kind|class|category|label|target|mode|state|status|activity|ges
 _KIND_PATTERN = re.compile(rf"(.*[\W_])?({_KINDS})([\W_]?(id|code))?", re.IGNORECASE)
 _CODED_PATTERN = re.compile(rf"({_OWNERS}|{_THINGS})([\W_]?(code|name))?", re.IGNORECASE)
 """Matches names that can also name readings or kinds; the cells must then be codes to identify."""
+
+_RECORDING_PATTERN = re.compile(r"(?i)^u*id$|session|trial|record|^run|household|family")
+"""Matches names of groups whose rows give each other away, however few the groups are."""
 
 _COUNTER_PATTERN = re.compile(r"seq|sequence|packet|record|sample|frame|counter", re.IGNORECASE)
 
@@ -86,7 +93,9 @@ def set_identifiers_aside(proposal: ReaderProposal, tables: Sequence[CsvFile]) -
     assert proposal.columns is not None
     if "long" in proposal.settings:
         return proposal
-    columns = _exclude_by_name(proposal.columns, tables, proposal.target)
+    # A window must serve a new machine, too.
+    keeps_categories = "window" not in proposal.data
+    columns = _exclude_by_name(proposal.columns, tables, proposal.target, keeps_categories)
     proposal = replace(proposal, columns=columns)
     if proposal.target is None or "series" in proposal.settings or "window" in proposal.data:
         return proposal
@@ -131,24 +140,43 @@ def is_identifier(name: str, tables: Sequence[CsvFile]) -> bool:
 
 
 def _exclude_by_name(
-    columns: ColumnRoles, tables: Sequence[CsvFile], target: str | None
+    columns: ColumnRoles,
+    tables: Sequence[CsvFile],
+    target: str | None,
+    keeps_categories: bool = True,
 ) -> ColumnRoles:
     names = [name for name in columns.features if name != target and is_identifier(name, tables)]
+    names = [name for name in names if not (keeps_categories and _is_category(name, tables))]
     return columns.exclude(dict.fromkeys(names, IDENTIFIER_REASON))
+
+
+def _is_category(name: str, tables: Sequence[CsvFile]) -> bool:
+    """Return whether a column has few, frequent words, or such numbers of a kind or a place."""
+    if names_person(name) or _RECORDING_PATTERN.search(name):
+        return False
+    by_table = _count_rows(name, tables)
+    rows = sum(by_table, Counter[str]())
+    numbers_kinds = names_kind(name) and not re.search(_THINGS, name, re.IGNORECASE)
+    varies = any(len(counts) > 1 for counts in by_table)
+    return varies and are_few_and_frequent(rows) and (numbers_kinds or is_text_column(rows))
 
 
 def _groups_rows(name: str, tables: Sequence[CsvFile]) -> bool:
     """Return whether a file has several values of a column, and a tenth of its rows repeat one."""
+    return any(MIN_SERIES <= len(rows) <= 0.9 * rows.total() for rows in _count_rows(name, tables))
+
+
+def _count_rows(name: str, tables: Sequence[CsvFile]) -> list[Counter[str]]:
+    """Return the number of rows with each value in each file; [] unless all have the column."""
     if any(table.index.place(name) == ABSENT_COLUMN or name in table.repeated for table in tables):
-        return False
+        return []
+    counts = []
     for table in tables:
         with suppress(DataError):  # reported when the files are read
             column = table.index.place(name)
             cells = (cell for block in table.read_cell_blocks() for cell in block[column])
-            rows = Counter(filter(None, map(str.strip, cells)))
-            if MIN_SERIES <= len(rows) <= 0.9 * rows.total():
-                return True
-    return False
+            counts.append(Counter(filter(None, map(str.strip, cells))))
+    return counts
 
 
 def _parse_first_numbers(table: CsvFile, name: str) -> Array:

@@ -273,15 +273,20 @@ def test_the_number_of_a_machine_with_many_rows_names_the_series(init, rows_per_
     assert topology["data"]["dataset"]["csv"].get("series") == series
 
 
-@pytest.mark.parametrize("rows", [2, 10])
 @pytest.mark.parametrize(
-    ("name", "form"),
+    ("name", "form", "rows"),
     [
-        ("patient_id", "{}"),
-        ("patient_id", "P{:03}"),
-        ("PID", "{}"),
-        ("Subject", "s{}"),
-        ("machine", "M-{:02}"),
+        *(
+            (name, form, rows)
+            for name, form in [
+                ("patient_id", "{}"),
+                ("patient_id", "P{:03}"),
+                ("PID", "{}"),
+                ("Subject", "s{}"),
+            ]
+            for rows in (2, 10)
+        ),
+        ("machine", "M-{:02}", 2),
     ],
 )
 def test_an_identifier_is_neither_input_nor_label(init, tmp_path, name, form, rows):
@@ -303,6 +308,53 @@ def test_init_says_whose_words_all_nodes_learn_and_how_to_keep_a_column(init, tm
     (topology,) = tmp_path.rglob("topology.yaml")
     assert "All nodes learn the words in `login`." in topology.read_text()
     assert "If such a column has only kinds" in topology.read_text()
+
+
+def make_long_table(name, values, rows):
+    """Return a table in which each value fills some rows, and the target depends on it."""
+    lines = [f'{i * 7 % 13}.5,"{v}",{i % len(values)}.5\n' for i, v in enumerate(values * rows)]
+    return {"rows.csv": f"hours,{name},wear\n" + "".join(lines)}
+
+
+TOOLS = [f"T{number:02}" for number in range(1, 25)]
+FIRMS = ["Schneider Electric", "Siemens", "ABB", "Johnson Controls"]
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "is_input"),
+    [
+        ("manufacturer", FIRMS, True),
+        ("col3", TOOLS, True),
+        ("machine_id", TOOLS, True),
+        ("city_id", [1, 2, 3, 4], True),
+        ("customer", FIRMS, False),
+        ("operator_id", TOOLS, False),
+        ("session_id", TOOLS, False),
+    ],
+)
+def test_few_frequent_values_are_an_input_unless_they_name_people(init, name, values, is_input):
+    _, topology = init(make_long_table(name, values, 12), "--target", "wear")
+    options = get_options(topology)
+    assert (name in options.get("features", [name])) == is_input
+    assert (options.get("series") == [name]) != is_input
+
+
+@pytest.mark.parametrize(
+    ("name", "form", "is_text"),
+    [
+        ("address", "flat {0} behind the mill", False),
+        ("col3", "{0} Main Street, Springfield", False),
+        ("col3", "{0} rue de la Paix", False),
+        ("col3", "Lange Gasse {0}, 1010 Wien", False),
+        ("col3", "Xiadani Maria Qu{1}", False),
+        ("col3", "{0} pumps are too loud", True),
+        ("col3", "Replaced the seal of pump {0}", True),
+    ],
+)
+def test_names_and_addresses_bring_in_no_encoder(init, name, form, is_text):
+    values = [form.format(number, "e" * number) for number in range(60)]
+    init(make_long_table(name, values, 1), "--target", "wear")
+    assert ("encoder" in Path("new/topology.yaml").read_text()) == is_text
 
 
 @pytest.mark.parametrize(
