@@ -80,6 +80,7 @@ class ModelSelection:
         self._sign = 1 if settings.higher_is_better else -1
         self._evaluations_since_best = 0  # evaluations without an improvement
         self._kept_value: float | None = None  # the metric of the model that nodes would keep
+        self._kept_loss: float | None = None
         self._best_noise = 0.0  # the standard deviation of the noise in the best value
         self._kept_noise = 0.0
         self._incomplete_evaluations = 0  # in a row, without some devices of `best_coverage`
@@ -150,6 +151,7 @@ class ModelSelection:
         # Without a best model, nodes keep the last one.
         if is_best or self.best is None or not self._settings.keep_best:
             self._kept_value = value
+            self._kept_loss = metrics.get("loss")
             self._kept_noise = noise
             self.kept_coverage = coverage
         if self.best is not None and not is_late:
@@ -224,6 +226,12 @@ class ModelSelection:
             return None
         kept = self.kept_coverage
         is_comparable = is_same_group(kept, Coverage.from_record(record))
+        losses = record.get("loss"), self._kept_loss
+        if not _is_finite(former) and is_comparable and _is_finite(losses[0]):
+            # The metric is undefined for both models, as r2 is for equal targets.
+            if _is_finite(losses[1]) and losses[1] <= losses[0]:
+                return None
+            return {"metric": "loss", "former": losses[0], "new": losses[1]}
         if _is_finite(new) and kept is not None and not is_comparable:
             common = kept.versus_former
             if common is None or not _is_finite(common.earlier):

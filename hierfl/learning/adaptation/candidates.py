@@ -286,7 +286,8 @@ def make_judge(task: Task, example: NamedSums) -> ModelJudge:
     settings = task.config.evaluate
     if settings.metric != "loss":
         return ModelJudge(compute, settings.metric, settings.higher_is_better)
-    known = compute(example).keys() & METRIC_MODES.keys()
+    defined = {name for name, value in compute(example).items() if math.isfinite(value)}
+    known = defined & METRIC_MODES.keys()
     metric = next((name for name in MAIN_METRICS if name in known), "loss")
     return ModelJudge(compute, metric, METRIC_MODES[metric] == "max")
 

@@ -47,17 +47,19 @@ def compute_baselines(
     elif "zero_squared" in sums and "zero_absolute" in sums:
         errors = {"mse": sums["zero_squared"][0], "mae": sums["zero_absolute"][0]}
         means = {name: error / examples for name, error in errors.items()}
-        record.baselines.append(Baseline(rule="the mean of the training samples", metrics=means))
+        record.baselines.append(_make_baseline("the mean of the training samples", means))
     for baseline in record.baselines:
-        baseline.metrics = {
-            name: float(value)
-            for name, value in baseline.metrics.items()
-            if name in metrics and math.isfinite(value)
-        }
+        baseline.metrics = {name: v for name, v in baseline.metrics.items() if name in metrics}
     record.baselines = [baseline for baseline in record.baselines if baseline.metrics]
     if not record.baselines and not record.notes:
         record.notes.append("No trivial baseline is known for this task and its data.")
     return record
+
+
+def _make_baseline(rule: str, scores: Mapping[str, float]) -> Baseline:
+    """Return a baseline without its undefined scores, such as the r2 of equal targets."""
+    defined = {name: float(value) for name, value in scores.items() if math.isfinite(value)}
+    return Baseline(rule=rule, metrics=defined)
 
 
 def _compute_regression_baselines(
@@ -87,8 +89,8 @@ def _compute_regression_baselines(
         if f"{name}_absolute" in sums and np.shape(sums.get(f"{name}_squared", ())) == values.shape:
             mae = sums[f"{name}_absolute"].mean() / examples
             scores = score(sums[f"{name}_squared"]) | {"mae": mae}
-            baselines.append(Baseline(rule=rule, metrics=scores))
-    return [*baselines, Baseline(rule="the mean", metrics=score(variation))]
+            baselines.append(_make_baseline(rule, scores))
+    return [*baselines, _make_baseline("the mean", score(variation))]
 
 
 def _add_class_results(

@@ -559,7 +559,7 @@ def compute_metrics(task: Task, sums: MetricSums) -> dict[str, float]:
         results = compute_metric_objects(task, sums) if has_objects else {}
         # The sums are on the host, so tensors such as class weights must be there too.
         with keep_task_on_host(task) if has_own_method(task, "compute") else nullcontext():
-            metrics = task.compute(own)
+            metrics = _call_compute(task, own)
         try:
             # A sum with a Metric's name has only its values for single batches.
             results = {key: results[key] for key in results if key in own or key not in metrics}
@@ -568,6 +568,16 @@ def compute_metrics(task: Task, sums: MetricSums) -> dict[str, float]:
             raise ConfigError(
                 "task", f"compute must return {{name: number}}, not {metrics!r:.200}"
             ) from None
+
+
+def _call_compute(task: Task, sums: MetricSums) -> dict[str, float]:
+    """Return `task.compute`; only the loss is defined if it divides a plain number by zero."""
+    loss = float(sums["loss"] / sums["examples"]) if "loss" in sums else nan
+    try:
+        return task.compute(sums)
+    except ZeroDivisionError:  # such as a recall on a device that lacks the class
+        warn_once(log.info, "`compute` has divided by zero, so its metrics are undefined")
+        return {task.config.evaluate.metric: nan, "loss": loss}
 
 
 def compute_metrics_from_devices(task: Task, evaluation: EvaluationSums) -> dict[str, float]:

@@ -87,3 +87,11 @@ def test_a_late_last_model_does_not_win_uncompared(late_rounds, best_round, comm
     for round_ in range(10 - late_rounds, 10):
         selection.add_evaluation(round_, {"loss": 8.0}, partial, is_last=round_ == 9)
     assert selection.best[0] == best_round
+
+
+@pytest.mark.parametrize(("loss", "is_used"), [(0.5, True), (2.0, False), (math.nan, False)])
+def test_the_loss_judges_a_repeated_run_whose_metric_is_undefined(tmp_path, loss, is_used) -> None:
+    selection = ModelSelection(Evaluate(metric="r2"), tmp_path / "former.json")
+    selection.add_evaluation(0, {"loss": 1.0, "r2": math.nan})
+    selection.add_evaluation(1, {"loss": loss, "r2": math.nan})
+    assert (selection.find_regression() is None) == is_used
