@@ -96,25 +96,21 @@ def _is_plain(config: Config, file: Path) -> bool:
         required = [feature for feature in features if feature not in (csv.optional or ())]
         unseen = {*match_column_names(required, names)}
         numbers = []
-        text = []
         for cells in rows:
             numbers.append([math.nan] * len(names))
             if cells is None or ABSENT_COLUMN in unseen:
                 return False
-            text.append(",".join(cells))
             if len(cells) == len(names):
                 numbers[-1] = [*map(client.parse_number, cells)]
                 unseen = {i for i in unseen if math.isnan(numbers[-1][i])}
     if not numbers:
         return True
-    return not (
-        unseen or (csv.is_screened and _has_totals_or_codes(np.array(numbers, float), text))
-    )
+    return not (unseen or (csv.is_screened and _has_totals_or_codes(np.array(numbers, float))))
 
 
-def _has_totals_or_codes(rows: Array, text: list[str]) -> bool:
+def _has_totals_or_codes(rows: Array) -> bool:
     """Return whether rows [n, f] have numbers that the reader leaves out, or asks about."""
     finder = TotalRowFinder(rows.shape[1])
-    has_total = finder.find_totals(rows, np.arange(len(rows)), text, 0).any()
+    has_total = finder.find_totals(rows, np.arange(len(rows))).any()
     has_doubts = finder.find_doubtful_cell() is not None or any(map(find_doubtful_code, rows.T))
     return bool(has_total or has_doubts or np.isin(rows, MISSING_CODES).any())

@@ -6,6 +6,7 @@ Sensors in other places and seasons have other ranges too, so a mere difference 
 from __future__ import annotations
 
 import math
+import re
 from itertools import combinations, permutations
 
 from hierfl.config import Config
@@ -44,6 +45,24 @@ MAX_NAMED = 3
 
 _TEMPERATURE_SCALES = {"Celsius": (1.0, 0.0), "Fahrenheit": (1.8, 32.0), "Kelvin": (1.0, 273.15)}
 """The factor and the offset from degrees Celsius."""
+
+_TEMPERATURE_NAME_PATTERN = re.compile(
+    r"temp[eé]r[aä]tu|temp([cfk]|min|max|avg|mean|in|out)?\b|\bt(mp|min|max|avg|mean)\b|\bt 2 m\b"
+    r"|thermo(meter|couple|stat)|dew ?p(oin)?t|taupunkt|heat ?index|wind ?chill|температур|[温溫]"
+    r"|celsius|centigrade|fahrenheit|kelvin|(°|º|\bdeg(rees?)?) ?[cfk]\b|[℃℉]|[(\[][cfk][)\]]"
+    r"|^(?-i:T)\b",
+    re.IGNORECASE,
+)
+
+
+def is_temperature_name(column: str) -> bool:
+    """Return whether a column's name, or the unit in it, says that it has temperatures.
+
+    >>> [is_temperature_name(name) for name in ("airTemp2", "oil [°F]", "attempts", "load_c")]
+    [True, True, False, False]
+    """
+    words = re.sub(r"_|(?<=[a-z])(?=[A-Z])|(?<=\D)(?=\d)|(?<=\d)(?=\D)", " ", column)
+    return _TEMPERATURE_NAME_PATTERN.search(words) is not None
 
 
 def name_numeric_inputs(facts: Facts) -> dict[int, str]:
@@ -93,7 +112,7 @@ def find_usual_ranges(config: Config, facts: Facts) -> ColumnRanges:
 
 
 def describe_other_unit(
-    found: ColumnRange, usual: ColumnRange, min_factor: float = MIN_UNIT_FACTOR
+    column: str, found: ColumnRange, usual: ColumnRange, min_factor: float = MIN_UNIT_FACTOR
 ) -> str:
     """Return how a column's unit seems to differ, like "about 1000 times smaller"; "" if not.
 
@@ -102,7 +121,7 @@ def describe_other_unit(
     """
     if usual.has_few_values or (found.has_few_values and not is_far_outside(found, usual)):
         return ""
-    if scales := _describe_temperature_scales(found, usual):
+    if scales := _describe_temperature_scales(column, found, usual):
         return scales
     for word, larger, smaller in (("larger", found, usual), ("smaller", usual, found)):
         if (factor := _measure_factor(larger, smaller)) >= min_factor:
@@ -110,13 +129,13 @@ def describe_other_unit(
     return ""
 
 
-def is_converted_range(found: ColumnRange, usual: ColumnRange) -> bool:
+def is_converted_range(column: str, found: ColumnRange, usual: ColumnRange) -> bool:
     """Return whether a factor of 1000 or another temperature scale makes two ranges the same.
 
     Both the middle and the width must fit, which readings that merely differ hardly ever do.
     """
     conversions = [(factor, 0.0) for factor in (1e-6, 1e-3, 1e3, 1e6)]
-    if _describe_temperature_scales(found, usual) and not usual.contains(found.low):
+    if _describe_temperature_scales(column, found, usual) and not usual.contains(found.low):
         for (own_factor, own_offset), (factor, offset) in permutations(
             _TEMPERATURE_SCALES.values(), 2
         ):
@@ -128,8 +147,10 @@ def is_converted_range(found: ColumnRange, usual: ColumnRange) -> bool:
     )
 
 
-def _describe_temperature_scales(found: ColumnRange, usual: ColumnRange) -> str:
+def _describe_temperature_scales(column: str, found: ColumnRange, usual: ColumnRange) -> str:
     """Name two temperature scales if the ranges fit only after that conversion; otherwise ""."""
+    if not is_temperature_name(column):
+        return ""
     if usual.contains(found.middle, MAX_CLIMATE_DIFFERENCE) or found.contains(usual.middle):
         return ""
     for own, other in permutations(_TEMPERATURE_SCALES, 2):

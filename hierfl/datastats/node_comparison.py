@@ -253,10 +253,10 @@ def _check_unit(
         for node, found in ranges.items()
         if facts[node].examples >= MIN_SAMPLES_FOR_UNIT and not found.has_few_values
     }
-    usual, *others = _group_by_unit(known)
+    usual, *others = _group_by_unit(column, known)
     for group in others:
         pairs = product(group[:MAX_COMPARED], usual[:MAX_COMPARED])
-        if any(is_converted_range(known[node], known[other]) for node, other in pairs):
+        if any(is_converted_range(column, known[node], known[other]) for node, other in pairs):
             remedy = "Convert the data to one unit"
             if not is_target:
                 remedy += ", or set data.standardize: device"
@@ -387,7 +387,7 @@ def _describe_units(
 
 def _describe_unit_groups(column: str, ranges: Mapping[str, ColumnRange]) -> Iterator[str]:
     """Describe each group of nodes that has another unit in a column than the largest group."""
-    usual, *others = _group_by_unit(ranges)
+    usual, *others = _group_by_unit(column, ranges)
     return filter(None, (_describe_unit_group(column, ranges, group, usual) for group in others))
 
 
@@ -396,7 +396,7 @@ def _describe_unit_group(
 ) -> str:
     """Describe how a column's unit at the nodes `group` differs from the nodes `usual`, or ""."""
     found, expected = (reduce(or_, (ranges[node] for node in nodes)) for nodes in (group, usual))
-    if not (unit := describe_other_unit(found, expected)):
+    if not (unit := describe_other_unit(column, found, expected)):
         return ""
     return (
         f"{column!r} at {join_names(sorted(group), MAX_NAMED)} is {unit}, compared with "
@@ -404,7 +404,7 @@ def _describe_unit_group(
     )
 
 
-def _group_by_unit(ranges: Mapping[str, ColumnRange]) -> list[list[str]]:
+def _group_by_unit(column: str, ranges: Mapping[str, ColumnRange]) -> list[list[str]]:
     """Return the groups of nodes that seem to have one unit in a column, the largest first.
 
     Only neighbours in size are compared: if there are nodes of all sizes in between, a node with
@@ -419,13 +419,13 @@ def _group_by_unit(ranges: Mapping[str, ColumnRange]) -> list[list[str]]:
     nodes.sort(key=lambda node: ranges[node].min_level * ranges[node].max_level)
     groups = [nodes[:1]]
     for previous, node in pairwise(nodes):
-        if describe_other_unit(ranges[node], ranges[previous]):
+        if describe_other_unit(column, ranges[node], ranges[previous]):
             groups.append([])
         groups[-1].append(node)
     groups.sort(key=lambda group: (-len(group), min(places[node] for node in group)))
     joint = reduce(or_, (ranges[node] for node in nodes))
     for node in measured:
-        if ranges[node].has_few_values and describe_other_unit(ranges[node], joint):
+        if ranges[node].has_few_values and describe_other_unit(column, ranges[node], joint):
             groups.append([node])
     return groups
 

@@ -7,6 +7,7 @@ texts are indexed like categories, and `data.encoder` turns them into features.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -25,8 +26,10 @@ from hierfl.datastats.name_matching import (
     normalize_class_name,
 )
 from hierfl.errors import DataError
+from hierfl.findings import Finding
 from hierfl.migrate.pickles import add_dataclass_fields
 from hierfl.numerics.buffers import Array
+from hierfl.quoting import escape_unprintable
 from hierfl.tables.cells import (
     is_missing,
     is_number_or_time,
@@ -35,6 +38,8 @@ from hierfl.tables.cells import (
     parse_number,
 )
 from hierfl.tables.fault_codes import MISSING_CODES, find_missing_codes
+
+log = logging.getLogger(__name__)
 
 MAX_INFERRED_CATEGORIES = 100
 """The maximum number of distinct words in a column that is inferred to be categorical."""
@@ -113,11 +118,13 @@ class TableColumns:
             numeric.
         lowest_readings: about the lowest value that a model has learnt, by position. Far below it,
             a code such as -999 is a missing value.
+        reported_codes: the columns and codes that `report_codes` has warned about.
     """
 
     names: Sequence[str]
     encoders: Mapping[int, CategoryEncoder]
     lowest_readings: Mapping[int, float] = field(default_factory=dict)
+    reported_codes: set[tuple[str, float]] = field(default_factory=set, compare=False)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -167,6 +174,22 @@ class TableColumns:
                 rows[is_code, place] = np.nan
         return codes
 
+    def report_codes(self, source: str, codes: Array) -> None:
+        """Warn once of each code in a model's new rows; `codes` [n, f] is 0 for other cells."""
+        for place in self.lowest_readings.keys() & np.flatnonzero(codes.any(0)).tolist():
+            name = self.names[place]
+            for code in np.unique(codes[:, place]).tolist():
+                if code and (name, code) not in self.reported_codes:
+                    self.reported_codes.add((name, code))
+                    problem = f"{code:.15g} in column {name!r} is taken for a missing value"
+                    remedy = (
+                        "If it is a reading, train with the column in data.dataset.csv.real_values,"
+                        " and without the number in missing_values"
+                    )
+                    log.warning(
+                        "%s", Finding("fault-code", problem, remedy, escape_unprintable(source))
+                    )
+
     def convert_rows(self, rows: Array, source: TableColumns) -> Array:
         """Convert rows [n, f] from the columns and category indices of `source` to this table's."""
         if source is self:
@@ -210,7 +233,7 @@ class TableColumns:
         if len({column.shape for column in columns}) > 1:
             raise DataError("the columns must have equally many rows")
         rows = np.stack(columns, 1)
-        self.blank_missing_codes(rows)
+        self.report_codes("the data", self.blank_missing_codes(rows))
         return rows
 
     def sort_categories(self, tables: Sequence[Array]) -> dict[str, tuple[str, ...]]:

@@ -14,6 +14,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain, compress, islice, repeat, zip_longest
@@ -60,7 +61,7 @@ from hierfl.tables.dialect import (
 from hierfl.tables.lines import LineReader
 from hierfl.tables.table_source import TableSource, TextSource, UnreadableTableError
 from hierfl.tables.torn_lines import TornLineFinder
-from hierfl.tables.total_rows import TotalRowFinder, is_total_label
+from hierfl.tables.total_rows import TotalRowFinder
 from hierfl.units import format_count
 
 log = logging.getLogger(__name__)
@@ -232,8 +233,8 @@ class CsvFile:
         self._first_records = self._parse_full_records(
             lines[dialect.header_lines :], self._next_row_line
         )
-        # The word would make a column of numbers or dates look like a column of words.
-        while settings.is_screened and _ends_in_total_label(self._first_records):
+        # The label of a total would make a column of numbers or dates look like a column of words.
+        while settings.is_screened and _ends_in_label(self._first_records):
             self._first_records.pop()
         for record in self._first_records:  # saves memory in data sets of many similar files
             record.cells[:] = map(intern, record.cells)
@@ -423,9 +424,10 @@ class CsvFile:
         numeric_columns = {*positions} - text_columns - {ABSENT_COLUMN}
         line_numbers: Sequence[int] = range(first, first + len(lines))
         records: list[CsvRecord] = []
+        labels: dict[int, str] = {}
         if (cells := self._parse_with_numpy(lines, numeric_columns, text_columns)) is None:
             records = self._parse_rows(lines, first, numeric_columns, max(positions) + 1)
-            records = self._drop_labelled_totals(records, numeric_columns)
+            labels = self._take_labels(records, numeric_columns)
             self.resolve_decimal_sign(columns, [records])
             line_numbers = [record.line for record in records]
             cells = self._transpose_records(records)
@@ -446,7 +448,13 @@ class CsvFile:
         group_texts = [join_text_columns([cells[i] for i in group], len(rows)) for group in texts]
         codes += columns.blank_missing_codes(rows)
         block = CsvRowBlock(self.path, line_numbers, rows, group_texts)
-        return self._drop_totals(block, codes, columns, lines, first)
+        finder = copy(self._total_finder)
+        block = self._drop_totals(block, codes, columns)
+        if kept := sorted(labels.keys() & block.lines):
+            self._total_finder = finder  # the words are refused, and lines may be parsed again
+            self._parse_numeric_column([labels[line] for line in kept], 0, kept)
+        columns.report_codes(str(self), codes)
+        return block
 
     def _find_listed_codes(self, values: Array, records: Sequence[CsvRecord], column: int) -> Array:
         """Return the numbers of `missing_values` in a column's values [n], and elsewhere 0.
@@ -459,42 +467,32 @@ class CsvFile:
                 numbers[row] = parse_number(record.cells[column]) or 0
         return np.where(np.isin(numbers, self._missing_numbers), numbers, 0)
 
-    def _drop_labelled_totals(self, records: list[CsvRecord], numbers: Set[int]) -> list[CsvRecord]:
-        """Return the records without those that have a word like Total for their first number."""
-        if 0 not in numbers or not self._settings.is_screened:
-            return records
-        totals = [record.line for record in records if is_total_label(record.cells[0])]
-        if not totals or self.has_words(0):
-            return records
-        self._report_totals(totals[0])
-        return [record for record in records if record.line not in totals]
+    def _take_labels(self, records: Sequence[CsvRecord], numbers: Set[int]) -> dict[int, str]:
+        """Blank the words that stand for a first number, as in a total; return them by line."""
+        labels = {}
+        if 0 in numbers and self._settings.is_screened:
+            for line, _, cells in records:
+                is_label = cells[0] not in self._missing_texts and _is_label(cells[0])
+                if is_label and any(map(is_data_cell, cells)):
+                    labels[line] = cells[0]
+                    cells[0] = ""
+        return labels
 
-    def _drop_totals(
-        self,
-        block: CsvRowBlock,
-        codes: Array,
-        columns: TableColumns,
-        lines: Sequence[str],
-        first: int,
-    ) -> CsvRowBlock:
+    def _drop_totals(self, block: CsvRowBlock, codes: Array, columns: TableColumns) -> CsvRowBlock:
         """Return a block without its totals; see `TotalRowFinder.find_totals`."""
         if self._settings.long is not None:
             return block
         places = columns.list_screened_positions(self._settings)
         self._total_finder = self._total_finder or TotalRowFinder(len(places))
         numbers = np.array(block.lines, np.int64)
-        is_total = self._total_finder.find_totals(
-            block.rows[:, places], numbers, lines, first, codes[:, places]
-        )
+        is_total = self._total_finder.find_totals(block.rows[:, places], numbers, codes[:, places])
         if not is_total.any():
             return block
-        self._report_totals(numbers[is_total][0])
+        self.has_totals = True
+        place = self.source.describe_line(numbers[is_total][0])
+        warn_once_per_folder(self.path, f"without the totals in {place}")
         texts = [[*compress(group, ~is_total)] for group in block.texts]
         return CsvRowBlock(self.path, numbers[~is_total].tolist(), block.rows[~is_total], texts)
-
-    def _report_totals(self, line: int) -> None:
-        self.has_totals = True
-        warn_once_per_folder(self.path, f"without the totals in {self.source.describe_line(line)}")
 
     def _check_no_doubtful_total(self, columns: TableColumns) -> None:
         """Raise a DataError if one of the rows that were read may be a total."""
@@ -910,11 +908,17 @@ def _mask_digits(cell: str) -> str:
     return re.sub(r"\d", "9", cell).lstrip("-")
 
 
-def _ends_in_total_label(records: Sequence[CsvRecord]) -> bool:
-    """Return whether the last record begins with a word like Total, below numbers or dates."""
-    if len(records) < 2 or not is_total_label(records[-1].cells[0]):
+def _ends_in_label(records: Sequence[CsvRecord]) -> bool:
+    """Return whether the last record begins with a word of its own, below numbers or dates."""
+    if len(records) < 2 or not _is_label(word := records[-1].cells[0]):
         return False
-    return is_word_column([records[0].cells[0]]) is False
+    is_new = all(record.cells[0] != word for record in records[:-1])
+    return is_new and is_word_column([records[0].cells[0]]) is False
+
+
+def _is_label(cell: str) -> bool:
+    """Return whether a cell has a word, which is neither a number, a time nor a missing value."""
+    return cell[:1].isalpha() and not are_numbers([cell]) and bool(is_word_column([cell]))
 
 
 def _is_comment(cells: Sequence[str]) -> bool:

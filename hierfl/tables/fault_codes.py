@@ -16,8 +16,8 @@ _REGISTER_LIMITS = (-127, -32768, -32767, -3276.8, 32767, 3276.7, 65535, 6553.5,
 DOUBTFUL_CODES = (*MISSING_CODES, *_NINES, *_REGISTER_LIMITS)
 """The numbers that hierfl asks about if they are far from the rest of their column."""
 
-REPEATED_CODE_GAP = 0.5
-"""A code that repeats is doubtful if it is outside the readings by this share of their range."""
+REPEATED_CODE_GAPS = 20
+"""A code that repeats is far from the readings at so many times the widest gap between them."""
 
 
 def find_missing_codes(column: Array, lowest_reading: float) -> Array:
@@ -58,14 +58,16 @@ def find_doubtful_code(column: Array) -> float | None:
     if not is_code.any():
         return None
     readings = np.unique(known[~is_code]).astype(np.float64)
-    if len(readings) >= MIN_DENSE_VALUES:
-        low, high = readings[[0, -1]]
-        gap = REPEATED_CODE_GAP * max(high - low, -low / 4, high / 4)
-        for code, count in zip(*np.unique(known[is_code], return_counts=True), strict=True):
-            if count > 1 and not low - gap <= code <= high + gap:
-                return float(code)
-    isolated = split_off_isolated_values(known)[0].astype(column.dtype)
-    return next(iter(isolated[_is_among(isolated, DOUBTFUL_CODES)].tolist()), None)
+    isolated = split_off_isolated_values(known)[0]
+    for code, count in zip(*np.unique(known[is_code], return_counts=True), strict=True):
+        if ((readings / code >= 0.5) & (readings / code <= 2)).any():
+            continue  # the column has readings of this size
+        is_far = code in isolated
+        if count > 1 and len(readings) >= MIN_DENSE_VALUES:
+            is_far |= abs(readings - code).min() > REPEATED_CODE_GAPS * np.diff(readings).max()
+        if is_far:
+            return float(code)
+    return None
 
 
 def _is_among(column: Array, codes: tuple[float, ...]) -> Array:

@@ -146,7 +146,7 @@ class InputChecker:
         findings = [
             f"{name!r} is {found} ({reason}; in training {usual.pop(name)})"
             for name, found in ranges.items()
-            if (reason := self._describe_mismatch(found, usual[name], row_count))
+            if (reason := self._describe_mismatch(name, found, usual[name], row_count))
         ]
         if findings:
             log.warning(
@@ -169,18 +169,20 @@ class InputChecker:
                 self._unreported.pop(name),
             )
 
-    def _describe_mismatch(self, found: ColumnRange, usual: ColumnRange, row_count: int) -> str:
+    def _describe_mismatch(
+        self, name: str, found: ColumnRange, usual: ColumnRange, row_count: int
+    ) -> str:
         if is_stuck(found, usual):
             return "constant, as from a stuck sensor"
         if self._finds_anomalies:
-            return _describe_conversion(found, usual) if row_count >= MIN_LEVEL_ROWS else ""
-        unit = describe_other_unit(found, usual)
+            return _describe_conversion(name, found, usual) if row_count >= MIN_LEVEL_ROWS else ""
+        unit = describe_other_unit(name, found, usual)
         if not unit and is_far_outside(found, usual):
             return "far outside the usual range"
         return unit
 
 
-def _describe_conversion(found: ColumnRange, usual: ColumnRange) -> str:
+def _describe_conversion(name: str, found: ColumnRange, usual: ColumnRange) -> str:
     """Describe another unit only if a fault of the machine is unlikely to look the same."""
     if not found.width:
         return ""
@@ -189,5 +191,5 @@ def _describe_conversion(found: ColumnRange, usual: ColumnRange) -> str:
         fits = all(usual.contains(end / factor, usual.width / 4) for end in (found.low, found.high))
         has_gravity = usual.contains(math.copysign(max(1, 1 / factor), usual.middle))
         if fits and has_gravity and not usual.contains(0):
-            return describe_other_unit(found, usual)
-    return describe_other_unit(found, usual, MIN_ANOMALY_MODEL_FACTOR)
+            return describe_other_unit(name, found, usual)
+    return describe_other_unit(name, found, usual, MIN_ANOMALY_MODEL_FACTOR)

@@ -150,7 +150,7 @@ def test_a_device_in_fahrenheit_sits_out_unless_the_run_has_no_screening(
     celsius = np.random.default_rng(0).normal(21, 1, (300, 2))
     for name, rows in (("pi-1", celsius), ("pi-2", celsius * 1.8 + 32)):
         (tmp_path / name).mkdir()
-        np.savetxt(tmp_path / name / "log.csv", rows, "%.2f", ",", header="a,b", comments="")
+        np.savetxt(tmp_path / name / "log.csv", rows, "%.2f", ",", header="T,b", comments="")
     usual, odd = (load_node_data(config, name) for name in access.upstream)
     reasons = explain_other_units(config, {"pi-1": usual.facts, "pi-2": odd.facts})
     assert [*reasons] == ["pi-2"] and "real_values" in reasons["pi-2"]

@@ -9,14 +9,15 @@ import pytest
 
 from hierfl.config import make_config
 from hierfl.datastats.facts import Facts, FeatureMoments, merge_facts
+from hierfl.datastats.mismatches import describe_other_unit, is_converted_range
 from hierfl.datastats.node_comparison import describe_mismatched_nodes, describe_own_mismatch
-from hierfl.datastats.profile import DataProfile, measure_ranges
+from hierfl.datastats.profile import ColumnRange, DataProfile, measure_ranges
 from tests.support.suite.effort import cases
 
 Draw = Callable[[np.random.Generator, tuple[int, int]], np.ndarray]
 
 CONFIG = make_config({"edges": [{"name": "east", "devices": 6}]}, "test")
-COLUMNS = tuple("abcde")
+COLUMNS = ("a", "b", "temp", "d", "e")
 DISTRIBUTIONS: dict[str, Draw] = {
     "normal": lambda rng, shape: rng.normal(0, 1, shape),
     "temperature": lambda rng, shape: rng.normal(15, 12, shape),
@@ -81,7 +82,21 @@ def test_another_unit_is_found(
         tables.append(rng.normal(mean, 5, (200, 5)))
         nodes = {f"east-{i}": summarize(table) for i, table in enumerate(tables)}
         (warning,) = describe_mismatched_nodes(CONFIG, nodes)
-        assert warning.startswith("'c' at east-0 is ") and finding in warning
+        assert warning.startswith("'temp' at east-0 is ") and finding in warning
+
+
+@pytest.mark.parametrize(("factor", "offset"), [(1.8, 32), (1, 273.15)])
+def test_only_a_column_of_temperatures_has_a_temperature_scale(
+    factor: float, offset: float
+) -> None:
+    usual = ColumnRange.from_moments(22, 2, False)
+    found = ColumnRange.from_moments(22 * factor + offset, 2 * factor, False)
+    temperatures = "temp airTemp2 cputemp TEMP_C Außentemperatur T_out TMAX oil[°F] oil_degC 温度"
+    others = "load_percent attempts template tempo temporary_staff phase_c time t Torque angle_deg"
+    for name in (*temperatures.split(), *others.split()):
+        is_temperature = name in temperatures.split()
+        assert is_converted_range(name, found, usual) == is_temperature, name
+        assert ("Celsius" in describe_other_unit(name, found, usual)) == is_temperature, name
 
 
 def test_swapped_columns_are_found_among_devices_with_few_rows() -> None:

@@ -29,7 +29,7 @@ from tests.unit.conftest import Run
 Log = dict[str, np.ndarray]
 
 SENSORS = {
-    "heat": (14, 5),
+    "temp": (14, 5),
     "damp": (60, 8),
     "air": (1010, 6),
     "ax": (0, 0.4),
@@ -42,9 +42,9 @@ FAULTS: dict[str, Callable[[Log], Log]] = {
     "100 times smaller": lambda log: {"damp": log["damp"] / 100},
     "10 times larger": lambda log: {"az": log["az"] * 9.81},
     "times smaller": lambda log: {"ax": log["ax"] / 9.81},
-    "Fahrenheit instead of Celsius": lambda log: {"heat": log["heat"] * 1.8 + 32},
-    "Kelvin instead of Celsius": lambda log: {"heat": log["heat"] + 273.15},
-    "swapped": lambda log: {"heat": log["damp"], "damp": log["heat"]},
+    "Fahrenheit instead of Celsius": lambda log: {"temp": log["temp"] * 1.8 + 32},
+    "Kelvin instead of Celsius": lambda log: {"temp": log["temp"] + 273.15},
+    "swapped": lambda log: {"temp": log["damp"], "damp": log["temp"]},
     "stuck": lambda log: {"damp": np.full_like(log["damp"], 61)},
 }
 TOPOLOGY = """
@@ -132,7 +132,7 @@ def test_homes_of_all_sizes_and_climates_merely_differ() -> None:
     for i in range(6):
         log = make_log(i)
         nodes[f"n{i}"] = summarize(
-            log | {"watts": log["watts"] * 2**i, "heat": log["heat"] + 3 * i}
+            log | {"watts": log["watts"] * 2**i, "temp": log["temp"] + 3 * i}
         )
     assert not describe_mismatched_nodes(configure(), nodes)
 
@@ -151,7 +151,7 @@ def test_a_table_in_another_unit_is_refused_unless_it_is_short(fault: str) -> No
 def test_a_hotter_room_and_a_larger_machine_are_not_refused() -> None:
     config = configure(data={"dataset": {"csv": {}}, "root": "data/{name}"})
     log = make_log(7)
-    other = log | {"heat": log["heat"] + 43, "watts": log["watts"] * 300}
+    other = log | {"temp": log["temp"] + 43, "watts": log["watts"] * 300}
     describe_mismatched_nodes(config, {"a": summarize(make_log(0)), "d": summarize(other)})
 
 
@@ -220,7 +220,7 @@ def test_anomalies_are_no_other_unit(caplog: pytest.LogCaptureFixture) -> None:
     [
         ("stuck", "data.dataset.csv.features", "[air,watts]"),
         ("Kelvin instead of Celsius", "data.standardize", "device"),
-        ("Fahrenheit instead of Celsius", "data.dataset.csv.real_values", "[heat]"),
+        ("Fahrenheit instead of Celsius", "data.dataset.csv.real_values", "[temp]"),
     ],
 )
 def test_the_remedy_of_a_warning_or_a_refusal_ends_it(

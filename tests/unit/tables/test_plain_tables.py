@@ -146,8 +146,8 @@ def test_names_can_be_numbers(names: str, tmp_path: Path) -> None:
     assert len(read(tmp_path, f"{names}\n{rows}")[1]) == 2
 
 
-@pytest.mark.parametrize("last", ["Total,22,8", "Mean,5.5,2"])
-def test_a_labelled_row_of_totals_is_left_out(
+@pytest.mark.parametrize("last", ["Total,22,8", "Razem,22,8", ",22,8"])
+def test_a_row_of_totals_is_left_out_whatever_its_label(
     last: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     text = f"month,x,y\nJan,4,1.5\nFeb,7,2.5\nMar,2,1\nApr,9,3\n{last}\n"

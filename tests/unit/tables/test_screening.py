@@ -46,11 +46,21 @@ def read(folder: Path, rows, header: str = "a,b,c", **keys) -> list:
     [
         [*ROWS, ROWS.sum(0)],
         [*ROWS, ["Total", *ROWS.sum(0)[1:]]],
+        [*ROWS, ["Razem", *ROWS.sum(0)[1:]]],
+        [*ROWS, ROWS.sum(0), ROWS.mean(0)],
         [*ROWS, ["", ROWS[:, 1].sum(), ""]],
         [*ROWS, [ROWS[:, 0].mean(), *ROWS.sum(0)[1:]]],
         [*ROWS[:15], ROWS[:15].sum(0), *ROWS[15:], ROWS[15:].sum(0), ROWS.sum(0)],
     ],
-    ids=["sums", "label among numbers", "one sum", "mean and sums", "subtotals"],
+    ids=[
+        "sums",
+        "label among numbers",
+        "any label",
+        "means",
+        "one sum",
+        "mean and sums",
+        "subtotals",
+    ],
 )
 def test_totals_are_left_out_in_training_and_in_new_files(tmp_path, rows):
     assert read(tmp_path, rows) == ROWS.tolist()
@@ -111,12 +121,18 @@ def test_a_doubtful_number_is_a_question(tmp_path, rows, place):
     assert len(read(tmp_path, rows, real_values=[*"abc"])) == 41
 
 
-@pytest.mark.parametrize("place", [0, 30, 40])
-def test_a_stale_total_is_a_question_wherever_it_stands(tmp_path, place):
-    rows = [[*row, "ok"] for row in ROWS]
-    rows.insert(place, [*ROWS[:25].sum(0), "Total"])
-    with pytest.raises(DataError, match=f"line {place + 2}, column a"):
-        read(tmp_path, rows, "a,b,c,kind", features=[*"abc"])
+@pytest.mark.parametrize("place", [0, 2, 30, 40])
+@pytest.mark.parametrize("word", ["Total", "Average"])
+def test_a_word_makes_no_total(tmp_path, place, word):
+    for numbers in ([150, 170, 160], [20, 20, 20], [ROWS[:2, 0].sum(), 20, 20]):
+        rows = [[*row, "Aral"] for row in ROWS]
+        rows.insert(place, [*numbers, word])
+        assert len(read(tmp_path, rows, "a,b,c,firm", features=[*"abc"])) == 41
+
+
+def test_a_word_among_numbers_is_refused_unless_its_row_is_a_total(tmp_path):
+    with pytest.raises(DataError, match="line 42, column a: 'Total' is not a number"):
+        read(tmp_path, [*ROWS, ["Total", 1, 2]])
 
 
 @pytest.mark.parametrize("gap", [[], [["", "", ""]]], ids=["quick parser", "careful parser"])
@@ -137,38 +153,78 @@ def test_the_question_on_a_code_names_all_keys_that_it_needs(tmp_path):
         assert ("csv.missing: drop" in caught.value.hint) == (not keys)
 
 
-def find_totals(rows, text: list[str]) -> list[int]:
+def find_totals(rows) -> list[int]:
     finder = TotalRowFinder(rows.shape[1])
-    is_total = finder.find_totals(rows, np.arange(len(rows)), text, 0)
+    is_total = finder.find_totals(rows, np.arange(len(rows)))
     assert finder.find_doubtful_cell() is None
     return np.flatnonzero(is_total).tolist()
 
 
-def test_a_label_that_is_an_ordinary_value_drops_no_row():
+ORDINARY_TABLES = {
+    "counts": lambda random: random.poisson(3, (300, 1)),
+    "flags and a constant": lambda random: random.integers([0, 0, 5], [2, 2, 6], (300, 3)),
+    "steady": lambda random: random.normal([21, 1013], [0.2, 3], (300, 2)).round(2),
+    "dependent": lambda random: random.normal(10, 2, (300, 1)).round(2) * [1, 2, 3],
+    "around 0": lambda random: random.normal(0, 1, (300, 2)).round(2),
+    "skewed": lambda random: random.lognormal(3, 1.5, (300, 2)).round(2),
+    "meters": lambda random: random.normal(10, 0.1, (300, 2)).cumsum(0).round(1),
+    "wave": lambda random: np.sin(np.arange(300)[:, None] * np.pi / random.integers(3, 30)),
+}
+
+
+@pytest.mark.parametrize("kind", ORDINARY_TABLES)
+def test_a_row_that_matches_by_chance_is_kept(kind):
     for seed in range(20):
-        random = np.random.default_rng(seed)
-        assert not find_totals(random.poisson(3, (300, 1)).astype(float), ["total"] * 300)
-        steady = random.normal([21, 1013], [0.2, 3], (300, 2))
-        assert not find_totals(steady, ["Good"] * 100 + ["Average"] * 200)
-        steady[-1] = 21.1, 1015
-        assert not find_totals(steady, [""] * 299 + ["Average"])
-        steady[-1] = steady[:-1].mean(0).round(2)
-        assert find_totals(steady, [""] * 299 + ["Average"]) == [299]
+        assert not find_totals(ORDINARY_TABLES[kind](np.random.default_rng(seed)).astype(float))
 
 
-def test_subtotals_are_found_throughout_a_long_block():
-    groups = np.random.default_rng(0).uniform(1, 9, (100, 6, 3))
+def test_a_row_of_rounded_means_is_found():
+    rows = np.random.default_rng(0).normal(20, 5, (300, 3))
+    assert find_totals(np.vstack([rows, rows.mean(0)]).round(2)) == [300]
+
+
+@pytest.mark.parametrize("size", [2, 3, 6])
+def test_subtotals_are_found_throughout_a_long_block(size):
+    groups = np.random.default_rng(0).uniform(10, 90, (100, size, 3)).round(2)
     rows = np.concatenate([groups, groups.sum(1, keepdims=True)], 1).reshape(-1, 3)
-    assert find_totals(rows, ([""] * 6 + ["Total"]) * 100) == [*range(6, 700, 7)]
+    assert find_totals(rows) == [*range(size, len(rows), size + 1)]
 
 
 @pytest.mark.parametrize(
     ("code", "low", "high"),
-    [(-127, -10, 60), (-99, 0, 100), (999, 0, 360), (9999, 400, 5000), (-999, -300, 300)],
+    [(-127, -10, 60), (-99, 0, 100), (999, 0, 360), (9999, 400, 4900), (-999, -300, 300)],
 )
-def test_a_repeated_code_outside_the_readings_is_doubtful(code, low, high):
+def test_a_repeated_code_far_outside_the_readings_is_doubtful(code, low, high):
     assert find_doubtful_code(np.append(np.linspace(low, high, 500), [code] * 25)) == code
-    assert find_doubtful_code(np.append(np.linspace(0, 0.9 * code, 500), [code] * 25)) is None
+    assert find_doubtful_code(np.append(np.linspace(0, 0.51 * code, 500), [code] * 25)) is None
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        [*range(19, 200, 10), 249, 299, 349, 399, 449, 999],
+        [*range(1, 100), 899, 999],
+        [499, 999, 1999, 4999, 9999],
+        [*range(10115, 90000, 997), 99999],
+        [*range(20), 255],
+        [*range(-60, 60), -99],
+    ],
+    ids=["prices", "dear goods", "tiers", "postal codes", "bytes", "balance"],
+)
+def test_a_number_that_fits_its_column_is_no_code(values):
+    assert find_doubtful_code(np.array(values * 3, np.float32)) is None
+
+
+def test_a_model_says_once_that_it_takes_a_number_for_missing(tmp_path, caplog):
+    columns = TableColumns([*"abc"], {}, {0: -500, 1: 0, 2: 0})
+    write(tmp_path, [[-999, -999, -127]] * 2)
+    for _ in range(2):
+        tables = TableInput(Csv(missing_values=[-127]), lambda _: (columns, ()))
+        (block,) = tables.read_blocks([tmp_path])
+    np.testing.assert_equal(block.rows[0], [-999, np.nan, np.nan])
+    first, second = caplog.messages
+    assert "rows.csv: -999 in column 'b' is taken for a missing value" in first
+    assert "-127 in column 'c'" in second
 
 
 def test_a_negative_code_is_a_missing_value(tmp_path):
@@ -182,7 +238,7 @@ def test_a_negative_code_is_a_missing_value(tmp_path):
 
 @pytest.mark.medium
 @allow_warnings(NO_BETTER_THAN_BASELINE)
-def test_a_model_answers_a_code_like_an_empty_cell(tmp_path):
+def test_a_model_answers_a_code_like_an_empty_cell(tmp_path, caplog):
     (tmp_path / "pi").mkdir()
     write(tmp_path / "pi", [*ROWS, [11, -999, 12]])
     data = {
@@ -196,6 +252,7 @@ def test_a_model_answers_a_code_like_an_empty_cell(tmp_path):
     run = hierfl.run(topology, runtime="memory", out=tmp_path / "run", progress=False)
     answers = hierfl.load_model(run.folder).predict({"a": [20, 20], "b": [-999, None]})
     assert np.isfinite(answers[0]) and answers[0] == answers[1]
+    assert "-999 in column 'b' is taken for a missing value" in caplog.text
     model = hierfl.load_model(run.folder).predictor
     stored = copy(model)
     keys = {"screening": "none", "real_values": ("a",)}
@@ -212,7 +269,7 @@ def test_a_stored_run_keeps_all_its_rows_and_columns(tmp_path):
     assert len(as_samples(data.train)) == 42 and data.categories == {"name": ("Ana",)}
 
 
-@pytest.mark.parametrize("more", [[], [ROWS.sum(0)], [["Total", 1, 2]], [[11, -999, 12]]])
+@pytest.mark.parametrize("more", [[], [ROWS.sum(0)], [[11, -999, 12]]])
 def test_data_say_whether_something_was_screened_out(tmp_path, more):
     write(tmp_path, [*ROWS, *more])
     assert read_csv(Csv(), tmp_path, "none").has_screened_out == bool(more)
