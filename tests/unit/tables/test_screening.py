@@ -296,7 +296,7 @@ def write_words(folder: Path, column: str, words: list[str]) -> pd.DataFrame:
         ("name", ["Ana Lindqvist"]),
         ("FirstName", FIRST_NAMES[:2]),
         ("patient", [name.lower() for name in FIRST_NAMES]),
-        ("who", [f"Lindqvist, {name}" for name in FIRST_NAMES]),
+        ("col3", [f"Lindqvist, {name}" for name in FIRST_NAMES]),
         ("contact", ["ana@example.org", "none"]),
         ("patient_id", ["xa", "xb"]),
         ("ref", ["MRN-004211", "MRN-093002", "MRN-771003"]),
@@ -306,7 +306,7 @@ def write_words(folder: Path, column: str, words: list[str]) -> pd.DataFrame:
 )
 def test_identifying_words_are_neither_categories_nor_classes(tmp_path, column, words):
     table = write_words(tmp_path, column, words)
-    has_only_the_form = column in ("who", "ref", "code")
+    has_only_the_form = column in ("col3", "ref", "code")
     for keys in ({}, {"features": [column]}, {"target": column}):
         if has_only_the_form and "target" in keys:
             assert {*read_csv(Csv(**keys), tmp_path, "classes").labels} == {*words}
@@ -333,7 +333,7 @@ def test_identifying_words_are_neither_categories_nor_classes(tmp_path, column, 
         ("weather", ["Light Rain", "Heavy Rain", "Partly Cloudy", "Clear Sky", "Light Snow"]),
         ("home", ["New York", "Ohio", "Texas", "North Dakota", "Utah", "Iowa"]),
         ("product_name", ["Green Tea", "Black Tea"]),
-        ("Name", ["Iris-setosa", "Iris-virginica"]),
+        ("city_name", ["San Jose", "Santa Ana"]),
         ("customer", ["New", "Returning"]),
         ("address", ["U", "R"]),
         ("sensor_id", ["S1", "S2", "S3"]),
@@ -360,20 +360,20 @@ FAILURES = ["No Failure", "Power Failure", "Tool Wear", "Inner Race", "Outer Rac
         ("person", ["Present", "Absent"], False),
         ("person", ["Present"], False),
         ("patient patient_label", ["Healthy", "Sick"], False),
-        ("name", ["walk", "run", "sit", "stand", "lie"], False),
         ("shift", ["06:00-14:00", "14:00-22:00", "22:00-06:00"], False),
         ("resolution", ["640x480", "1280x720", "1920x1080"], False),
         ("bearing", ["6205-2RS", "6206-2RS", "6305-2RS"], False),
         ("hour", [f"h{hour:02}" for hour in range(24)], False),
         ("week", [f"W{week:02}" for week in range(1, 53)], False),
         ("occupants n_persons", [*"012345"], False),
-        ("driver operator client", ["L298N", "DRV8825", "TB6612", "A4988", "BTS7960"], False),
+        ("chip col3", ["L298N", "DRV8825", "TB6612", "A4988", "BTS7960"], False),
         ("mobile phone", ["3G", "4G", "5G", "iPhone 12"], False),
-        ("name", ["Temperature", "Humidity", "Pressure", "Light", "Noise"], False),
-        ("name", ["Temperature"], False),
+        ("sensor_name", ["Temperature", "Humidity", "Pressure", "Light", "Noise"], False),
+        ("col3 machine_id", [f"T{number:02}" for number in range(1, 25)], False),
+        ("col3 manufacturer city_name product_name", FULL_NAMES, False),
+        ("who", ["man", "woman", "child"], False),
         ("employee", ["Full Time", "Part Time"], False),
-        ("subject customer", ["Math", "Physics", "Art", "History", "Music"], False),
-        ("customer operator", ["Small Business", "Home Office"], False),
+        ("customer operator name", ["Small Business", "Home Office"], True),
         ("address", ["0x76", "0x77", "192.168.0.17"], False),
         ("tractor", ["John Deere", "New Holland", "Fendt"], False),
         ("home", ["San Jose", "San Antonio", "St Paul", "Victoria"], False),
@@ -381,7 +381,7 @@ FAILURES = ["No Failure", "Power Failure", "Tool Wear", "Inner Race", "Outer Rac
         ("modality", ["MR", "CT", "DR", "US"], False),
         ("modality", ["MR"], False),
         ("anrede", ["Herr", "Frau"], False),
-        ("who col3 Bewohner driver", FULL_NAMES, True),
+        ("who Bewohner driver", FULL_NAMES, True),
         ("who", FIRST_NAMES, True),
         ("who", ["Lindqvist, Ana"], True),
         ("seen_by", ["Dr. Okonkwo", "Dr. Quispe"], True),
@@ -399,6 +399,23 @@ FAILURES = ["No Failure", "Power Failure", "Tool Wear", "Inner Race", "Outer Rac
 def test_frequent_words_identify_only_if_they_fit_people(columns, words, identify):
     for column in columns.split():
         assert bool(describe_identifying_words(column, dict.fromkeys(words, 50))) == identify
+
+
+@pytest.mark.parametrize("column", ["name", "subject", "customer"])
+def test_a_target_may_have_a_few_classes_under_the_name_of_a_role(column):
+    counts = dict.fromkeys(["walk", "run", "sit", "stand", "lie"], 50)
+    assert not describe_identifying_words(column, counts, is_target=True)
+    assert describe_identifying_words(column, counts)
+
+
+@pytest.mark.parametrize(
+    ("count", "rows", "identify"),
+    [(10, 1, False), (12, 3, True), (12, 4, False), (40, 9, True), (40, 10, False), (60, 10, True)],
+)
+def test_many_rare_words_identify_however_they_are_spelt(count, rows, identify):
+    counts = dict.fromkeys(("qu" + "e" * number for number in range(count)), rows)
+    assert bool(describe_identifying_words("col3", counts)) == identify
+    assert count <= 12 or not describe_identifying_words("city", counts)
 
 
 @pytest.mark.parametrize("visits", [1, 3, 8])
