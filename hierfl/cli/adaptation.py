@@ -37,6 +37,7 @@ def adapt(
     from rich.console import Console
     from rich.progress import Progress
 
+    from hierfl.config.dotted_keys import replace_config_values
     from hierfl.learning.adaptation.candidates import CandidateTrainer
     from hierfl.learning.adaptation.chosen_folder import describe_choice, save_chosen_model
     from hierfl.learning.adaptation.new_device import (
@@ -49,12 +50,16 @@ def adapt(
     from hierfl.preflight.adaptation import count_run_gradients
     from hierfl.records.run_models import find_common_model
     from hierfl.runs.model_choice import choose_model
+    from hierfl.shipping.exported_files import list_exported_patterns
 
     choice = choose_model(find_common_model(model), best=True)
     saved = load_chosen_model(choice, present_code)
     print_model_notes(choice, asked_for_best=False, has_name_option=False)
     with saved.code.activate(waits=False) if saved.code else nullcontext():
         config = resolve_config(make_new_device_config(saved.config, data, sets))
+        # Only the run's paths tell which files among the code are its devices' data.
+        files = list_exported_patterns(saved.config, saved.folder)
+        config = replace_config_values(config, {"include_files": files})
         trainer = make_new_device_trainer(saved, config, data)
         gradients = count_run_gradients(config, trainer.model.layout)
         console = Console(stderr=True)

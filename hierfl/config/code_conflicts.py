@@ -13,6 +13,7 @@ import inspect
 import sys
 from collections import Counter
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
@@ -22,7 +23,12 @@ import psutil
 from hierfl.code_copy import CopiedSourceLoader, read_user_file
 from hierfl.config.digest import HASH_HEX_DIGITS
 from hierfl.config.schema import Config
-from hierfl.config.user_modules import fingerprint_modules, hash_source, iter_module_references
+from hierfl.config.user_modules import (
+    find_import_root,
+    fingerprint_modules,
+    hash_source,
+    iter_module_references,
+)
 from hierfl.errors import ConfigError
 from hierfl.file_names import RunFiles
 from hierfl.loader import (
@@ -80,7 +86,8 @@ def hash_main_definitions(config: Config) -> dict[str, str]:
     """Return a hash of each function and class of `__main__` that makes a configuration's model.
 
     A key is the name, followed by the version of Python, on which bytecode depends. The values of
-    global variables do not count.
+    global variables do not count. The user's modules that these definitions use have a hash too,
+    whose key is the file.
     """
     variables = vars(sys.modules["__main__"])
     references = (config.task, config.model_name, config.data.encoder or "")
@@ -90,21 +97,58 @@ def hash_main_definitions(config: Config) -> dict[str, str]:
         if reference.startswith("__main__:")
     ]
     hashes: dict[str, str] = {}
+    modules: set[str] = set()
+    names: set[str] = set()
     while waiting:
         name = waiting.pop()
         key = f"__main__:{name} in {sys.implementation.cache_tag}"
         value = variables.get(name)
+        if isinstance(value, ModuleType):
+            modules.add(value.__name__)
+        elif value is not None:
+            modules.add(
+                (value if isinstance(value, type | FunctionType) else type(value)).__module__
+            )
         is_defined = isinstance(value, type | FunctionType) and value.__module__ == "__main__"
         if key in hashes or not is_defined:
             continue
         codes = [function.__code__ for function in _iter_functions(value)]
         text = repr([*map(_describe_code, codes), *map(_describe_defaults, _iter_functions(value))])
         hashes[key] = hashlib.sha256(text.encode()).hexdigest()[:HASH_HEX_DIGITS]
-        waiting += [base.__name__ for base in getattr(value, "__bases__", ())]
-        waiting += [
-            used for code in codes for inner in iter_nested_code(code) for used in inner.co_names
-        ]
-    return hashes
+        for base in getattr(value, "__bases__", ()):
+            waiting.append(base.__name__)
+            modules.add(base.__module__)
+        for inner in (inner for code in codes for inner in iter_nested_code(code)):
+            waiting += inner.co_names
+            modules |= {*_iter_imports(inner)}
+            names |= {*inner.co_names}
+    # After `import study.layers`, the variable is the package, and the module is its attribute.
+    for module in sorted([*sys.modules]):
+        package, _, attribute = module.rpartition(".")
+        if package in modules and attribute in names:
+            modules.add(module)
+    return hashes | fingerprint_modules(_iter_user_modules(modules)).code
+
+
+def _iter_imports(code: CodeType) -> Iterator[str]:
+    """Yield the names that a function imports; `from a import b` yields a and a.b."""
+    module = ""
+    for step in dis.get_instructions(code):
+        if step.opname == "IMPORT_NAME":
+            yield (module := step.argval)
+        elif step.opname == "IMPORT_FROM":
+            yield f"{module}.{step.argval}"
+
+
+def _iter_user_modules(modules: Collection[str]) -> Iterator[tuple[Path, str]]:
+    """Yield those of some modules that are the user's, each after the folder that has it."""
+    names = {module.partition(".")[0] for module in filter(None, modules)}
+    for name in names - {"hierfl", "__main__", *sys.stdlib_module_names}:
+        with suppress(ModuleNotFoundError):
+            if root := find_import_root(name):
+                yield from (
+                    (root, module) for module in modules if f"{module}.".startswith(f"{name}.")
+                )
 
 
 def _make_outdated_error(file: Path) -> ConfigError:

@@ -56,6 +56,18 @@ def iter_module_references(config: Config) -> Iterator[tuple[str, str]]:
             yield module, key
 
 
+def has_own_loader(config: Config, task: object = None) -> bool:
+    """Return whether the user's code loads the data: a task's `load`, or a data function.
+
+    Without `task`, as on a node without PyTorch, any task of the user's may have its own `load`.
+    """
+    if ":" in (config.data.dataset.name or ""):
+        return True
+    if task is None:
+        return ":" in config.task
+    return sum("load" in vars(base) for base in type(task).__mro__) > 1
+
+
 def locate_user_modules(config: Config) -> tuple[Path, list[str]] | None:
     """Return the folder and the names of the user's own modules that a topology names, if any.
 

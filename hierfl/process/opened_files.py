@@ -33,6 +33,12 @@ def watch_opened_files() -> Iterator[set[Path]]:
         del _watchers[id(opened)]
 
 
+def is_imported_file(file: Path) -> bool:
+    """Return whether a file is a module, or belongs to an installed package."""
+    is_installed = "site-packages" in file.parts
+    return is_installed or file.suffix == ".py" or "__pycache__" in file.parts
+
+
 @cache
 def _install_audit_hook() -> None:
     sys.addaudithook(_note_opened_file)  # Python cannot remove a hook, so there is only one

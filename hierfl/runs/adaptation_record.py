@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
@@ -149,12 +148,6 @@ def parse_adaptation_record(record: object) -> AdaptationRecord | None:
         return AdaptationRecord.model_validate(record)
     except ValidationError:
         return None
-
-
-def format_adaptation_lines(record: Mapping[str, Any] | None) -> list[str]:
-    """Return the lines for a summary's `adaptation`; none if it is no record."""
-    parsed = parse_adaptation_record(record)
-    return parsed.format_lines() if parsed else []
 
 
 def _describe_counts(

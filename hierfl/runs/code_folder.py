@@ -22,6 +22,7 @@ from hierfl.file_names import RunFiles
 from hierfl.process.replace_file import replace_folder
 from hierfl.records.code_index import CodeIndex, read_code_index
 from hierfl.shipping.code_bundle import MAX_CODE_BYTES, SETTINGS_SUFFIXES, UserCodeBundle, is_code
+from hierfl.shipping.exported_files import may_be_data
 from hierfl.shipping.file_routes import FileReason
 from hierfl.shipping.file_rules import FileRules
 from hierfl.shipping.private_files import read_head, resembles_topology
@@ -167,11 +168,7 @@ def _may_copy(config: Config, code: UserCodeBundle, path: str) -> bool:
     route = code.routes.get(path)
     if route is None or route.nodes is not None or path in code.modules_with_keys:
         return False
-    if route.reason is not FileReason.AMONG_CODE:
-        return True
-    # A loader of the user's can read its data from anywhere, and JSON is a format of data too.
-    has_own_loader = ":" in config.task or ":" in (config.data.dataset.name or "")
-    return not has_own_loader or (path.endswith(SETTINGS_SUFFIXES) and not path.endswith(".json"))
+    return route.reason is not FileReason.AMONG_CODE or not may_be_data(config, path)
 
 
 def _fits(file: Path, max_bytes: int) -> bool:

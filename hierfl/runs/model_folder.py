@@ -37,6 +37,7 @@ from hierfl.runs.kept_models import (
 )
 from hierfl.runs.model_scope import read_own_scope
 from hierfl.runs.stored_model import STORED_CONFIG_KEYS, parse_model_json
+from hierfl.runs.unneeded_files import remove_unneeded_files
 from hierfl.shipping.code_bundle import read_project_file
 from hierfl.shipping.project_files import list_project_files
 
@@ -126,6 +127,8 @@ def write_model_folder(
 def replace_model_folder(folder: Path, config: Config) -> Iterator[Path]:
     """Yield a new folder with the user's modules; after the block it replaces `folder`.
 
+    Of the project's other files, it keeps those that the model needs or that the user lists.
+
     Raises:
         HierflError: if the folder cannot be written, or has a device's model that must stay in
             use; an existing folder is then unchanged.
@@ -145,6 +148,8 @@ def replace_model_folder(folder: Path, config: Config) -> Iterator[Path]:
             (new / path).parent.mkdir(parents=True, exist_ok=True)
             (new / path).write_bytes(data)
         yield new
+        if is_model_intact(new / RunFiles.WEIGHTS):
+            remove_unneeded_files(new, drop_cloud_secrets(config), contents)
         successor = trace_model_folder(new)
         if not any(
             _is_same_model(folder, candidate) for candidate in (new, find_common_model(new))

@@ -15,9 +15,10 @@ from pathlib import Path, PurePosixPath
 from hierfl.config.dotted_keys import replace_config_values
 from hierfl.config.schema import Config
 from hierfl.config.secrets import drop_cloud_secrets
+from hierfl.config.user_modules import has_own_loader
 from hierfl.file_names import RunFiles
 from hierfl.migrate.file_lists import UNLESS_IGNORED_PREFIX
-from hierfl.shipping.code_bundle import UserCodeBundle, is_code
+from hierfl.shipping.code_bundle import SETTINGS_SUFFIXES, UserCodeBundle, is_code
 from hierfl.shipping.data_owners import has_only_public_data, list_fitting_paths
 from hierfl.shipping.file_patterns import escape_pattern
 from hierfl.shipping.file_routes import QUIET_REASONS, FileReason, FileRoute
@@ -87,6 +88,23 @@ def choose_exported_files(config: Config, folder: Path) -> tuple[Config, list[st
     return config, lines
 
 
+def list_exported_patterns(config: Config, folder: Path) -> tuple[str, ...]:
+    """Return `include_files` for a model that is made from another one, with other paths of data.
+
+    Raises:
+        ConfigError: see `choose_exported_files`, which has the same arguments.
+    """
+    config, _ = choose_exported_files(config, folder)
+    return _make_exact_patterns(config, list_project_files(config))
+
+
+def may_be_data(config: Config, path: str) -> bool:
+    """Return whether a file of `list_unlisted_files` may be data, without running any code."""
+    # A loader of the user's can read its data from anywhere, and JSON is a format of data too.
+    is_settings = path.endswith(SETTINGS_SUFFIXES) and not path.endswith(".json")
+    return has_own_loader(config) and not is_settings
+
+
 def list_unlisted_files(config: Config) -> list[str]:
     """Return the files that are not code, and go to all nodes although the user lists none."""
     code = list_project_files(config)
@@ -94,13 +112,13 @@ def list_unlisted_files(config: Config) -> list[str]:
 
 
 def omit_unlisted_files(config: Config, omitted: Collection[str]) -> Config:
-    """Return a configuration whose code lacks some of the files of `list_unlisted_files`."""
-    if not omitted:
+    """Return a configuration whose code lacks some unlisted files, and which lists the others."""
+    if not (unlisted := list_unlisted_files(config)):
         return config
     own = [
         text for text in config.include_files or () if not text.startswith(UNLESS_IGNORED_PREFIX)
     ]
-    kept = [path for path in list_unlisted_files(config) if path not in omitted]
+    kept = [path for path in unlisted if path not in omitted]
     if len(own) < len(config.include_files or ()):  # a generated list can name modules, too
         routes = list_project_files(config).routes
         kept += [

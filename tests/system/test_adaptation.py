@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from hierfl.runs.adaptation_record import format_adaptation_lines
+from hierfl.runs.adaptation_record import parse_adaptation_record
 from tests.support.flower.engine import TINY, hurried_engine
 from tests.support.machines.browser import chromium
 from tests.support.nodes.failover_site import WAIT_S, open_site
@@ -181,7 +181,7 @@ def test_the_page_shows_the_comparison_of_the_devices_that_are_no_boards(tmp_pat
         record = summary(out)["adaptation"]
         own = [read_description(out, name)["adaptation"]["samples"] for name in names[:2]]
         assert (sum(record["uses"].values()), record["samples"]) == (2, sum(own))
-        lines = format_adaptation_lines(record)
+        lines = parse_adaptation_record(record).format_lines()
         assert len(lines) == 4 and all(line in tab.text("body") for line in lines)
         tab.picture(tmp_path / "page.png")
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import logging
 import math
 from collections.abc import Callable
+from contextlib import redirect_stdout
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +15,7 @@ import torch
 
 from hierfl.config import CLOUD, Config
 from hierfl.config.data_section import Dataset, Npz
+from hierfl.config.user_modules import has_own_loader
 from hierfl.datastats.facts import Facts
 from hierfl.errors import ConfigError, DataError
 from hierfl.file_names import RunFiles
@@ -27,17 +30,22 @@ from hierfl.learning.data.samples import SampleSet
 from hierfl.learning.data.statistics import compute_data_facts
 from hierfl.learning.data.types import Data, TargetKind
 from hierfl.learning.inference.alarms import add_alarms
-from hierfl.learning.inference.given_path import PYTHON_ADVICE, isolate_file, require_reading
+from hierfl.learning.inference.given_path import (
+    PYTHON_ADVICE,
+    LoaderTrial,
+    isolate_file,
+    require_reading,
+)
 from hierfl.learning.inference.predict_tables import CsvScorer
 from hierfl.learning.inference.saved_model import SavedModel
 from hierfl.learning.inference.scaling_check import require_device_scaling
 from hierfl.learning.inference.scores_file import check_output_is_not_input, open_scores_file
-from hierfl.learning.inference.usage import has_own_loader
 from hierfl.learning.runtime.dataset_sources import (
     BUILTIN_DATASET_FACTS,
     DATASET_SOURCES,
     find_dataset_folder,
 )
+from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import (
     accepts_any_keyword,
     guard_user_code,
@@ -193,24 +201,21 @@ def _read_path(run: SavedModel, path: Path, targets: bool) -> tuple[NodeData, Da
     needs_each_sample = not targets  # as for `hierfl predict`
     config, targets = override_data_path(run, path, targets)
     run.task.config = config
-    with require_reading(config, run.task, CLOUD, path), guard_user_code(run.config.task):
-        data = run.task.load(make_node(config, CLOUD))
-    if ":" in config.task or ":" in str(config.data.dataset):
-        converted = convert_loader_results(
-            data, choose_sample_form(run.task, targets), None, has_own_method(run.task, "loss")
-        )
-        data, classes = read_dataset_classes(config, run.task, data, converted)
-        if (
-            classes.names
-            and not classes.is_ignored
-            and data.labels is None
-            and run.facts.class_names
-        ):
-            data = replace(data, labels=classes.names)
-    source = convert_tables(data, has_text_encoder=config.data.encoder is not None)
+    with require_reading(config, run.task, CLOUD, path) as opened:
+        source = _load_tables(run.task, run.facts, targets)
     data = convert_to_samples(config, source, run.facts)
-    if needs_each_sample and path.is_file() and has_own_loader(config, run.task):
-        _check_undivided(data, path)
+    if has_own_loader(config, run.task):
+
+        def load(task: Task) -> Data:
+            return convert_to_samples(config, _load_tables(task, run.facts, targets), run.facts)
+
+        trial = LoaderTrial(run.task, load, path, data, opened)
+        with redirect_stdout(io.StringIO()):  # the loader has printed its lines once
+            trial.require_dependence(run.config)
+            if needs_each_sample:
+                trial.require_whole_files()
+            # The loader may keep something in its module, such as a scaling that its Dataset uses.
+            _load_tables(run.task, run.facts, targets)
     if source.test is not None:
         source = replace(source, train=source.test, groups=None)
     samples = data.train if data.test is None else data.test
@@ -220,17 +225,20 @@ def _read_path(run: SavedModel, path: Path, targets: bool) -> tuple[NodeData, Da
     return NodeData(run.task, samples, None, run.facts, data), source, targets
 
 
-def _check_undivided(data: Data, file: Path) -> None:
-    """Raise DataError if the test samples of the user's loader are only a part of a file."""
-    if (
-        data.train is not None
-        and data.test is not None
-        and len(data.train) not in (0, len(data.test))
-    ):
-        raise DataError(
-            f"{file}: your loader divides it, so only {len(data.test):,} samples would get answers",
-            f"Let it return all samples as one set if the node's role is cloud. {PYTHON_ADVICE}",
+def _load_tables(task: Task, facts: Facts, targets: bool) -> Data:
+    """Return what a task loads from its `data.root`, before transforms and the encoder."""
+    config = task.config
+    # As in the run, so that random samples or a random split are the same in each call.
+    with seeded_rng(config.seed % 2**63, user_code=True), guard_user_code(config.task):
+        data = task.load(make_node(config, CLOUD))
+    if ":" in config.task or ":" in str(config.data.dataset):
+        converted = convert_loader_results(
+            data, choose_sample_form(task, targets), None, has_own_method(task, "loss")
         )
+        data, classes = read_dataset_classes(config, task, data, converted)
+        if classes.names and not classes.is_ignored and data.labels is None and facts.class_names:
+            data = replace(data, labels=classes.names)
+    return convert_tables(data, has_text_encoder=config.data.encoder is not None)
 
 
 def check_samples_match_model(

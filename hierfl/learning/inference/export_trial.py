@@ -70,10 +70,10 @@ def check_exported_folder(
         )
         if trial.returncode != 0:
             # A compiled library opens files unseen.
-            if unseen := [path for path in unread if _is_named_in(trial.stderr, Path(path))]:
+            if unseen := [path for path in unread if is_named_in(trial.stderr, Path(path))]:
                 shutil.rmtree(exported)
                 return unseen
-            missed = [path for path in code.ignored_paths if _is_named_in(trial.stderr, Path(path))]
+            missed = [path for path in code.ignored_paths if is_named_in(trial.stderr, Path(path))]
             if missed:
                 problem = f"the model needs {join_names(missed)}, which Git ignores"
             elif unread:
@@ -83,7 +83,7 @@ def check_exported_folder(
                 )
             else:
                 return []
-        elif _has_other_outputs(run, torch.load(outputs_file, weights_only=True)):
+        elif has_other_outputs(run, torch.load(outputs_file, weights_only=True)):
             problem = (
                 "the model gives other answers without the files that Git ignores or "
                 f"include_files lacks ({join_names(code.left_out)})"
@@ -108,7 +108,7 @@ def compute_trial_outputs(run: SavedModel) -> list[torch.Tensor]:
         return compute_example_outputs(run.build_module(), run.task)
 
 
-def _has_other_outputs(run: SavedModel, outputs: list[torch.Tensor]) -> bool:
+def has_other_outputs(run: SavedModel, outputs: list[torch.Tensor]) -> bool:
     """Return whether a model has other example outputs, unless its own differ from call to call."""
     own = compute_trial_outputs(run)
     return not _are_alike(own, outputs) and _are_alike(own, compute_trial_outputs(run))
@@ -124,7 +124,7 @@ def _are_alike(first: list[torch.Tensor], second: list[torch.Tensor]) -> bool:
     )
 
 
-def _is_named_in(error: str, file: Path) -> bool:
+def is_named_in(error: str, file: Path) -> bool:
     """Return whether an error names a file, or the module in it, as `'study.net'` or `'net'`."""
     if not is_code(file.name):
         return file.name in error

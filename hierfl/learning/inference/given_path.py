@@ -1,30 +1,45 @@
 """Makes sure that the user's loader answers for the file or folder that a command was given.
 
-Such a loader gets only a folder, `root`. It may ignore that folder, or read another file in it.
+Such a loader gets only a folder, `root`. It may ignore that folder, or read another file in it,
+or take its test samples from elsewhere.
 """
 
 from __future__ import annotations
 
+import filecmp
+import hashlib
 import os
 import shutil
 import weakref
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import copy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
 
-from hierfl.config import Config
-from hierfl.errors import ConfigError, HierflError
-from hierfl.learning.data.types import Node
-from hierfl.learning.inference.usage import has_own_loader
+import torch
+
+from hierfl.config import CLOUD, Config
+from hierfl.config.user_modules import has_own_loader
+from hierfl.errors import ConfigError, DataError, HierflError
+from hierfl.learning.data.fingerprints import hash_samples
+from hierfl.learning.data.types import Data, Node
+from hierfl.learning.inference.altered_copy import copy_half, link_file
+from hierfl.learning.runtime.frozen_dicts import list_leaves
+from hierfl.learning.runtime.seeding import seeded_rng
 from hierfl.learning.runtime.user_code import OptionalTrial
-from hierfl.learning.training.node_data import make_node
+from hierfl.learning.training.node_data import find_local_devices, make_node
 from hierfl.learning.training.tasks import Task
-from hierfl.process.opened_files import watch_opened_files
+from hierfl.process.opened_files import is_imported_file, watch_opened_files
 
 PYTHON_ADVICE = "In Python, hierfl.load_model(RUN).predict(inputs) takes any inputs."
+
+MIN_RANKED_SAMPLES = 6
+"""Fewer samples can have the same order by chance."""
+
+MAX_RANKED_SAMPLES = 32
 
 
 def isolate_file(file: Path, task: Task) -> Path:
@@ -33,15 +48,12 @@ def isolate_file(file: Path, task: Task) -> Path:
     weakref.finalize(task, shutil.rmtree, scratch, ignore_errors=True)
     folder = Path(scratch, Path(os.path.abspath(file)).parent.name)  # never ".."
     folder.mkdir(exist_ok=True)
-    try:
-        (folder / file.name).symlink_to(file.resolve())
-    except OSError:  # Windows allows links only to some users
-        shutil.copyfile(file, folder / file.name)
+    link_file(file, folder / file.name)
     return folder
 
 
 @contextmanager
-def require_reading(config: Config, task: Task, name: str, path: Path) -> Iterator[None]:
+def require_reading(config: Config, task: Task, name: str, path: Path) -> Iterator[set[Path]]:
     """Refuse the data that the block loads if they do not come from a path.
 
     Args:
@@ -50,15 +62,18 @@ def require_reading(config: Config, task: Task, name: str, path: Path) -> Iterat
         name: the node whose data the block loads.
         path: the file or folder that the user has given.
 
+    Yields:
+        The real paths of the files that the user's loader has opened so far.
+
     Raises:
         ConfigError: if the user's loader has not opened the path, and has data without it too.
     """
     if not has_own_loader(config, task):
-        yield
+        yield set()
         return
     try:
         with watch_opened_files() as opened:
-            yield
+            yield opened
     except HierflError as error:
         if path.is_file() and config.data.dataset.name is not None:
             note = f"Your loader got a folder with only {path.name}; for more, give their folder."
@@ -75,12 +90,141 @@ def require_reading(config: Config, task: Task, name: str, path: Path) -> Iterat
         )
 
 
+@dataclass
+class LoaderTrial:
+    """Calls the user's loader with other data, to see on what its samples depend.
+
+    Attributes:
+        task: the model's task, whose `data.root` stands for the path.
+        load: returns the sample sets that a task loads from its `data.root`.
+        path: the file or folder that the user has given.
+        data: the result of `load` for the path.
+        opened: the real paths of the files that the loader has opened for this result.
+    """
+
+    task: Task
+    load: Callable[[Task], Data]
+    path: Path
+    data: Data
+    opened: set[Path]
+
+    def require_dependence(self, run: Config) -> None:
+        """Raise ConfigError if the samples that would get answers are the same for other data.
+
+        These data are half of the path's. If the loader fails on those, and also reads files
+        elsewhere, they are the data of a device of `run`, the model's configuration.
+        """
+        is_foreign = False
+        with TemporaryDirectory(prefix="hierfl-") as scratch, OptionalTrial("other data"):
+            is_foreign = self._has_same_answers(self._copy_half(Path(scratch)))
+            if not is_foreign:
+                return
+        if not is_foreign and run.data.root is not None and self._reads_other_files():
+            with OptionalTrial("a device's data"):
+                root = make_node(run, find_local_devices(run)[0]).root
+                is_foreign = not self._shares_file(root) and self._has_same_answers(root)
+        if is_foreign:
+            raise ConfigError(
+                str(self.path),
+                f"the loader of {run.data_name} takes the samples that would get answers from "
+                "elsewhere: they stay the same if these data change",
+                "Let it read its test samples from `root` (in a task: `node.root`), or return only "
+                f"the samples of that folder if the node's role is cloud. {PYTHON_ADVICE}",
+            )
+
+    def require_whole_files(self) -> None:
+        """Raise DataError if the loader divides a file into training and test samples."""
+        train, test = self.data.train, self.data.test
+        if train is None or test is None or not len(train):
+            return
+        is_divided = self.path.is_file() and len(train) != len(test)
+        if self.path.is_dir() and (files := self._list_read_files()):
+            with TemporaryDirectory(prefix="hierfl-") as scratch, OptionalTrial("a shorter file"):
+                root = self._copy_half(Path(scratch), files[0])
+                other = self.load(_move_root(self.task.config, self.task, root))
+                # The test samples may have a fixed number, or be all the training samples again.
+                is_changed = len(other.test) != len(test) or (
+                    len(files) == 1
+                    and _hash_answered_samples(other) != _hash_answered_samples(self.data)
+                )
+                is_divided = is_changed and len(train) not in (len(other.train), len(test))
+        if is_divided:
+            raise DataError(
+                f"{self.path}: your loader divides it, so only {len(test):,} samples would get "
+                "answers",
+                "Let it return all samples as one set if the node's role is cloud. "
+                + PYTHON_ADVICE,
+            )
+
+    def _list_read_files(self) -> list[Path]:
+        """Return the path's files that the loader has opened, the largest first."""
+        path = self.path.resolve()
+        files = sorted(file for file in self.opened if file.is_relative_to(path) and file.is_file())
+        return sorted(files, key=lambda file: -file.stat().st_size)
+
+    def _copy_half(self, scratch: Path, shortened: Path | None = None) -> Path:
+        root = make_node(self.task.config, CLOUD).root.resolve()
+        copy_half(root, scratch / root.name, self.opened, shortened)  # a loader may use the name
+        return scratch / root.name
+
+    def _reads_other_files(self) -> bool:
+        others = (file for file in self.opened if not file.is_relative_to(self.path.resolve()))
+        return any(file.is_file() and not is_imported_file(file) for file in others)
+
+    def _shares_file(self, root: Path) -> bool:
+        """Return whether a folder has one of the path's files, as a common test set would be."""
+        given: defaultdict[int, list[Path]] = defaultdict(list)
+        for file in filter(Path.is_file, make_node(self.task.config, CLOUD).root.rglob("*")):
+            given[file.stat().st_size].append(file)
+        return any(
+            filecmp.cmp(file, other, shallow=False)
+            for other in filter(Path.is_file, root.rglob("*"))
+            for file in given[other.stat().st_size]
+        )
+
+    def _has_same_answers(self, root: Path) -> bool:
+        with watch_opened_files() as opened:
+            other = self.load(_move_root(self.task.config, self.task, root))
+        known = _hash_answered_samples(self.data)
+        if not known or known != _hash_answered_samples(other):
+            return False
+        # A loader that has kept its first result shows nothing about its samples.
+        has_read = any(file.is_relative_to(root.resolve()) for file in opened)
+        return has_read or len(other.train or ()) != len(self.data.train or ())
+
+
+def _hash_answered_samples(data: Data) -> bytes:
+    """Return a hash of the samples that get answers; b"" if they are too much alike to compare.
+
+    A loader may scale its test samples by its training samples, so of floats only the order counts.
+    """
+    samples = data.train if data.test is None else data.test
+    count = len(samples or ())
+    exact = hash_samples(samples) if count else b""
+    if count < MIN_RANKED_SAMPLES or not exact:
+        return exact
+    size = min(count, MAX_RANKED_SAMPLES)
+    with seeded_rng(0, user_code=True):
+        leaves = list_leaves(samples.get_batch(torch.arange(size) * count // size))
+    hasher = hashlib.sha256(str(count).encode())
+    for leaf in leaves:
+        if not (torch.is_tensor(leaf) and leaf.shape[:1] == (size,)):
+            return exact  # the batch of a `collate_fn`
+        ranked = leaf.argsort(dim=0, stable=True) if leaf.is_floating_point() else leaf
+        hasher.update(ranked.numpy().tobytes())
+    return hasher.digest()
+
+
+def _move_root(config: Config, task: Task, root: Path) -> Task:
+    """Return a copy of a task whose `data.root` is another folder."""
+    moved = copy(task)
+    moved.config = config.model_copy(update={"data": config.data.model_copy(update={"root": root})})
+    return moved
+
+
 def _has_data_without_root(config: Config, task: Task, node: Node) -> bool:
     with TemporaryDirectory(prefix="hierfl-") as empty, OptionalTrial("the loader without files"):
-        trial = copy(task)
-        data_section = config.data.model_copy(update={"root": Path(empty)})
-        trial.config = config.model_copy(update={"data": data_section})
-        data = trial.load(replace(node, root=Path(empty)))
+        data = _move_root(config, task, Path(empty)).load(replace(node, root=Path(empty)))
         return any(map(_has_samples, (data.train, data.test)))
     return False
 

@@ -6,7 +6,6 @@ import sys
 from operator import attrgetter
 from typing import Literal
 
-from hierfl.config import Config
 from hierfl.learning.runtime.user_code import accepts_any_keyword, is_user_reference
 from hierfl.learning.training.tasks import Task, find_builtin_base, has_own_method, has_own_model
 from hierfl.signatures import read_signature
@@ -17,11 +16,6 @@ def choose_python_usage(task: Task) -> Literal["predict", "model"] | None:
     if not _has_scores(task):
         return "model"
     return None if _reads_new_files(task) else "predict"
-
-
-def has_own_loader(config: Config, task: Task) -> bool:
-    """Return whether the user's code loads the data: a task's `load`, or a data function."""
-    return type(task).load is not Task.load or is_user_reference(config.data.dataset.name or "")
 
 
 def _has_scores(task: Task) -> bool:

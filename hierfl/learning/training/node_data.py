@@ -15,6 +15,7 @@ import torch
 
 from hierfl.config import CLOUD, Config, Edge
 from hierfl.config.types import get_spec_name
+from hierfl.config.user_modules import has_own_loader
 from hierfl.datastats.class_numbering import ClassNumbering
 from hierfl.datastats.data_notes import make_findings
 from hierfl.datastats.data_warnings import describe_duplicate_data
@@ -313,7 +314,7 @@ def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
                 data = _convert_user_data(config, task, node, data, only_evaluates)
             data, classes = read_dataset_classes(config, task, given, data)
             loaded, left_out = _build_without_damaged_images(config, task, node, data)
-            if _has_own_loader(config, task):
+            if has_own_loader(config, task):
                 loaded = _keep_class_numbers(config, loaded, data.labels, classes)
             if is_user_code and loaded.test and is_augmented(loaded.test):
                 remarks = (*loaded.data.remarks, AUGMENTED_WARNING)
@@ -407,10 +408,6 @@ def _describe_unused_parts(config: Config, data: Data) -> Iterator[str]:
         yield f"with {key}, collate_fn gets each sample alone, so it cannot mix samples"
 
 
-def _has_own_loader(config: Config, task: Task) -> bool:
-    return type(task).load is not Task.load or is_user_reference(config.data.dataset.name or "")
-
-
 def read_dataset_classes(
     config: Config, task: Task, given: Data, data: Data
 ) -> tuple[Data, ClassNumbering]:
@@ -419,7 +416,7 @@ def read_dataset_classes(
     See `match_dataset_classes`. Without a loader of the user's, or without classes as targets, the
     data are unchanged and the numbering is empty.
     """
-    if task.targets not in ("classes", "auto") or not _has_own_loader(config, task):
+    if task.targets not in ("classes", "auto") or not has_own_loader(config, task):
         return data, ClassNumbering()
     return match_dataset_classes(given, data, by_number=config.data.class_order == "sorted")
 

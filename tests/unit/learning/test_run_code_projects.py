@@ -98,6 +98,29 @@ def test_a_notebooks_model_with_another_default_is_refused(monkeypatch):
         run.model()
 
 
+@pytest.mark.parametrize(
+    "cell",
+    [
+        "import orchard_net.layers\ndef build(): return orchard_net.layers.build()",
+        "from orchard_net.layers import build as make\ndef build(): return make()",
+        "def build():\n  from orchard_net import layers\n  return layers.build()",
+    ],
+)
+def test_a_scripts_model_is_refused_if_its_helper_module_has_changed(monkeypatch, cell):
+    files = {"orchard_net/__init__.py": "", "orchard_net/layers.py": NET, "orchard_plots.py": ""}
+    write_files(Path(), files | {"orchard.py": LOADER})
+    monkeypatch.syspath_prepend(Path.cwd())
+    script = type(sys)("__main__")
+    monkeypatch.setitem(sys.modules, "__main__", script)
+    exec(f"import orchard_plots\n{cell}", vars(script))
+    train(model=script.build)
+    Path("orchard_plots.py").write_text("SIZE = 3")
+    check_predictions(api.load_model("run"))
+    Path("orchard_net/layers.py").write_text(NET.replace("ReLU", "Tanh"))
+    with pytest.raises(ConfigError, match=r"(?s)orchard_net/layers\.py.*--present-code"):
+        api.load_model("run")
+
+
 def test_a_module_that_registers_an_operator_loads_beside_its_own_import():
     library = "import torch\nLIBRARY = torch.library.Library('orchard', 'DEF')\n"
     Path("orchard.py").write_text(library + NET + LOADER)

@@ -4,7 +4,7 @@ import pytest
 
 from hierfl.cli.model_options import print_model_notes
 from hierfl.records.summary import Summary
-from hierfl.runs.adaptation_record import format_adaptation_lines
+from hierfl.runs.adaptation_record import parse_adaptation_record
 from hierfl.runs.model_choice import ModelChoice
 
 ACCURACIES = {"alone": 0.8, "common": 0.4, "adapted": 0.9, "used": 0.95}
@@ -18,7 +18,7 @@ RECORD = {
 
 
 def test_the_sentences_leave_out_counts_of_zero():
-    assert format_adaptation_lines(RECORD) == [
+    assert parse_adaptation_record(RECORD).format_lines() == [
         "Federating helped: compared with training alone, 3 devices show a significant gain and "
         "1 shows no significant change.",
         "The accuracy is 80.00% when training alone, 40.00% with the common model and 95.00% with "
@@ -39,7 +39,8 @@ def test_the_sentences_leave_out_counts_of_zero():
     ],
 )
 def test_the_answer_claims_no_more_than_was_measured(uses, verdicts, answer):
-    assert answer in format_adaptation_lines(RECORD | {"uses": uses, "versus_alone": verdicts})[0]
+    record = parse_adaptation_record(RECORD | {"uses": uses, "versus_alone": verdicts})
+    assert answer in record.format_lines()[0]
 
 
 def test_the_common_model_points_to_those_of_the_devices(tmp_path, monkeypatch, capsys):
