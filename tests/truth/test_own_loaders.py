@@ -203,9 +203,10 @@ def load_with_one_left_over(name="cloud", root=None):
 
 
 def load_same_with_one_left_over(root=None):
-    if root:  # a loader that reads nothing in a given folder is refused
-        (root / "model.json").read_bytes()
-    return load_with_one_left_over()
+    training, test = load_with_one_left_over()
+    if root:
+        test = DataLoader(TensorDataset(*torch.load(root / "test.pt")), 16, drop_last=True)
+    return training, test
 
 
 @pytest.mark.some(1)
@@ -245,6 +246,7 @@ def test_each_sample_of_a_loader_with_drop_last_is_predicted(tmp_path):
     model.load_state_dict(load_file(tmp_path / "model.safetensors"))
     loader = load_with_one_left_over()[1]
     assert [*saved.predict(loader)] == model(loader.dataset.tensors[0]).argmax(1).tolist()
+    torch.save(loader.dataset.tensors, tmp_path / "test.pt")
     for place in (None, tmp_path):
         evaluate_saved_model(saved, place, tmp_path / "scores.csv")
         assert len((tmp_path / "scores.csv").read_text().splitlines()) == 1 + len(loader.dataset)

@@ -172,7 +172,9 @@ def test_an_export_of_a_run_from_elsewhere(project, is_of_0_8_0, hierfl, tmp_pat
         sys.modules.pop("marked", None)
         assert (done := hierfl("export", "run", *options, "--out", out)).code == 0, done.err
         found = project.find_markers(read_below(Path(out)))
-        if is_of_0_8_0:  # nothing is left to tell that b's rows, which the user named, are data
+        # Without patterns, a device has tried its model, and has listed the files that it needs.
+        if is_of_0_8_0 and (patterns or out == "common"):
+            # Nothing is left to tell that b's rows, which the user named, are data.
             assert {"code"} <= found <= project.needed | ({"data of b"} if patterns else set())
             assert "only code and named files" in done.out
         else:
