@@ -49,8 +49,8 @@ class EventLogWriter(View):
         self._read_position = (
             self._state.change_count if changes is None else self._read_position + len(changes)
         )
-        for kind, line in changes or ():
-            if kind != "line" or line.wall_s is None:
+        for line in changes or ():
+            if line.wall_s is None:
                 continue
             if line.node != CLOUD or line.kind == "restart":
                 self._append_event(line)

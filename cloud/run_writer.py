@@ -158,7 +158,7 @@ class RunWriter:
         """Return the lines of metrics.jsonl up to `last_round`, and delete the later lines."""
         lines = self._metrics_file.resume(last_round)
         if self._run_state is not None:
-            self._run_state.costs.restore_energy(lines)
+            self._run_state.restore_rounds(lines)
         if self._network is not None:
             self._network.resume_from(self._metrics_file.last_line)
         if lines:

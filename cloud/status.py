@@ -95,6 +95,8 @@ class StatusFileWriter(PeriodicThread):
                 self._written_at = now
                 content = {**status, **_build_cost_status(state), "written": now}
                 content["seconds"] = round(state.seconds, 3)
+                if payload := {edge.name: edge.payload for edge in state.edges if edge.payload}:
+                    content["edge_payload"] = payload
                 write_record(self._file, content, durable=False)
 
 

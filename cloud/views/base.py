@@ -117,6 +117,11 @@ class EdgeProgress:
 
 
 @dataclass(frozen=True)
+class UnshownProgress(EdgeProgress):
+    """A report that changes the state of a run and of its replicas, but reaches no other view."""
+
+
+@dataclass(frozen=True)
 class RoundEvaluated:
     """A round's model has been evaluated; the next round may have started already.
 

@@ -28,6 +28,7 @@ from hierfl.cloud.views.base import (
     RoundEvaluated,
     RunFinished,
     TrainingStarted,
+    UnshownProgress,
     View,
     Waiting,
 )
@@ -68,10 +69,7 @@ RESTART_TEXT = "has been started again"
 
 MAX_EVENT_LINES = 200
 MAX_BUFFERED_CHANGES = 10_000
-"""The number of changes that are kept for slow readers; thousands of devices may leave at once."""
-
-StateChange = tuple[Literal["line", "round", "done", "end"], Any]
-"""A new `EventLine`, a line of metrics.jsonl, the `Summary`, or None at the end."""
+"""The number of lines that are kept for slow readers; thousands of devices may leave at once."""
 
 
 @dataclass(frozen=True)
@@ -193,7 +191,7 @@ class RunState(View):
         costs: the nodes' resource metrics and energy, timed by the property `seconds`.
         history: the lines of metrics.jsonl, `MAX_HISTORY_ROUNDS` at most.
         lines: the most recent lines of the event log.
-        change_count: the number of changes so far; see `get_changes_since`.
+        change_count: the number of lines of the event log so far; see `get_changes_since`.
         get_app_round: returns the round that a ServerApp is in; 0 if that is unknown.
     """
 
@@ -223,7 +221,7 @@ class RunState(View):
         self.lines: deque[EventLine] = deque(maxlen=MAX_EVENT_LINES)
         self.change_count = 0
         self.get_app_round: Callable[[], int] = lambda: 0
-        self._changes: deque[StateChange] = deque(maxlen=MAX_BUFFERED_CHANGES)
+        self._changes: deque[EventLine] = deque(maxlen=MAX_BUFFERED_CHANGES)
         self._clock = clock
         self._wall_clock = date
         self._started_at = 0.0
@@ -231,6 +229,7 @@ class RunState(View):
         self._evaluations: list[tuple[int, float]] = []  # the first and the last: round, time
         self._recent_votes = VoteCounts()  # which are not in `history` yet
         self._views: list[ErrorIsolatingView] = []
+        self._replicas: list[ErrorIsolatingView] = []
         self.add_views(*views)
 
     # -- events ----------------------------------------------------------------------------------
@@ -239,13 +238,24 @@ class RunState(View):
         """Add views, which receive all later events; a failing view does not harm the run."""
         self._views += [ErrorIsolatingView(view) for view in views]
 
+    def add_replica(self, sender: View) -> None:
+        """Add a view that leads to another process's state; it gets all that changes this state."""
+        self._replicas.append(ErrorIsolatingView(sender))
+
     @override
     def handle(self, event: Event) -> None:
         if isinstance(event, EdgePresence) and self._stopped_at is not None:
             return  # a launcher's state would take the closing link for missing edges
-        self.update(event)
-        for view in self._views:
+        with self.lock:  # so that replicas get the events in the same order
+            self._apply_event(event)
+            for replica in self._replicas:
+                replica.handle(event)
+        for view in () if isinstance(event, UnshownProgress) else self._views:
             view.handle(event)
+
+    def update(self, event: EdgeProgress) -> None:
+        """Apply what the cloud or a region reports of its children, without telling the views."""
+        self.handle(UnshownProgress(event.edge, event.progress))
 
     def report_problem(self, line: str) -> None:
         """Report to all views that an optional part of the run has failed; see `Problem`."""
@@ -256,6 +266,10 @@ class RunState(View):
         for name in names:
             self.add_line(name, text, is_fault=True)
             self.nodes[name].has_failed = is_final
+        if CLOUD in names:  # its connections have ended with it, and no edge is to blame
+            with self.lock:
+                for child in self.nodes[CLOUD].children:
+                    self._update_connection(child, attached=False, is_first=True)
 
     @override
     def close(self) -> None:
@@ -265,53 +279,46 @@ class RunState(View):
             if self.phase in ("waiting", "training"):
                 self.phase = "stopped"
                 self.add_line(CLOUD, "the run has stopped before its end", is_fault=True)
-            self._record_change(("end", None))
-        for view in self._views:
+        for view in (*self._replicas, *self._views):
             view.close()
 
     def stop_clock(self) -> None:
-        """Stop the training clock, and ignore later disconnections, which the shutdown causes."""
+        """Stop the training clock, and ignore later faults of nodes, which the shutdown causes."""
         self._stopped_at = self._stopped_at or self._clock()
 
-    def update(self, event: Event) -> None:
-        """Apply an event to the state without forwarding it to the views.
-
-        Here, `EdgeProgress` may also be what the cloud or a region reports of its children.
-        """
-        with self.lock:
-            match event:
-                case Listening(address):
-                    self.phase = "waiting"
-                    self.address = address
-                    self._stopped_at = None
-                    self.add_line(CLOUD, f"listening at {address}")
-                case Waiting(line):
-                    self.add_line(CLOUD, line)
-                case Problem(line):
-                    self.add_line(CLOUD, line, is_fault=True)
-                case Awaited(lines):
-                    self.awaited = lines
-                case EdgePresence(name, attached) if name in self.nodes:
-                    self._update_connection(self.nodes[name], attached)
-                case EdgeProgress(_, CostsMessage(costs)):
-                    self.costs.record_costs(costs, self.seconds)
-                case EdgeProgress(name, VotesCounted(votes, warnings)):
-                    self._recent_votes += VoteCounts(*votes)
-                    for finding in warnings:
-                        self.add_line(name, str(finding), is_fault=True)
-                case EdgeProgress(name, progress) if name in self.nodes:
-                    self._update_node(self.nodes[name], progress)
-                case TrainingStarted(forecast, earlier):
-                    self._start_training(forecast, earlier)
-                case RoundEvaluated(metrics):
-                    self._record_round(metrics)
-                case RunFinished(summary):
-                    self.stop_clock()
-                    self.phase = "done"
-                    self.summary = summary
-                    model = f"; model {summary.model_sha256[:12]}" if summary.model_sha256 else ""
-                    self.add_line(CLOUD, f"the run is done{model}")
-                    self._record_change(("done", summary))
+    def _apply_event(self, event: Event) -> None:
+        match event:
+            case Listening(address):
+                self.phase = "waiting"
+                self.address = address
+                self._stopped_at = None
+                self.add_line(CLOUD, f"listening at {address}")
+            case Waiting(line):
+                self.add_line(CLOUD, line)
+            case Problem(line):
+                self.add_line(CLOUD, line, is_fault=True)
+            case Awaited(lines):
+                self.awaited = lines
+            case EdgePresence(name, attached) if name in self.nodes:
+                self._update_connection(self.nodes[name], attached)
+            case EdgeProgress(_, CostsMessage(costs)):
+                self.costs.record_costs(costs, self.seconds)
+            case EdgeProgress(name, VotesCounted(votes, warnings)):
+                self._recent_votes += VoteCounts(*votes)
+                for finding in warnings:
+                    self.add_line(name, str(finding), is_fault=True)
+            case EdgeProgress(name, progress) if name in self.nodes:
+                self._update_node(self.nodes[name], progress)
+            case TrainingStarted(forecast, earlier):
+                self._start_training(forecast, earlier)
+            case RoundEvaluated(metrics):
+                self._record_round(metrics)
+            case RunFinished(summary):
+                self.stop_clock()
+                self.phase = "done"
+                self.summary = summary
+                model = f"; model {summary.model_sha256[:12]}" if summary.model_sha256 else ""
+                self.add_line(CLOUD, f"the run is done{model}")
 
     def _start_training(self, forecast: TrafficForecast, earlier_s: float) -> None:
         """Start the training clock at the seconds that earlier processes have trained."""
@@ -356,7 +363,7 @@ class RunState(View):
         match progress:
             case DevicesAttached(missing=missing):
                 self._update_children(node, {*missing})
-            case DeviceStates(states):
+            case DeviceStates(states) if self._stopped_at is None:
                 self._update_problems(node, [ChildPresence(*child_state) for child_state in states])
             case ChildrenAwaited():
                 node.awaited = progress
@@ -452,9 +459,8 @@ class RunState(View):
         """The mean speed until the last finished round, with all pauses; 0 if it is unknown."""
         if self.summary is not None:
             return self.summary.steps_per_s
-        if self.metrics is None or not self.metrics.wall_s:
-            return 0.0
-        return self.metrics.steps / self.metrics.wall_s
+        last = self.history[-1] if self.history else {}
+        return float(last["steps"] / last["wall_s"]) if last.get("wall_s") else 0.0
 
     @property
     def votes(self) -> VoteCounts:
@@ -491,7 +497,12 @@ class RunState(View):
             for edge in self.edges
             if edge.last_step
         ]
-        return max(1, self.metrics.round if self.metrics else 1, self.get_app_round(), *reached)
+        return max(1, self.finished_rounds, self.get_app_round(), *reached)
+
+    @property
+    def finished_rounds(self) -> int:
+        """The number of finished rounds, including those of earlier processes."""
+        return int(self.history[-1]["round"] or 0) if self.history else 0
 
     @property
     def remaining_s(self) -> float | None:
@@ -513,7 +524,7 @@ class RunState(View):
         done = (
             (edge.last_step.round - 1 + self.compute_round_progress(edge.last_step)) * steps
             if edge.last_step
-            else 0
+            else self.finished_rounds * edge.rounds_per_cloud_round * steps
         )
         return min(max(done, 0), total) / total
 
@@ -542,8 +553,7 @@ class RunState(View):
         self, history: Sequence[Mapping[str, Any]], events: Sequence[Mapping[str, Any]] = ()
     ) -> None:
         """Restore what earlier processes have written to metrics.jsonl and events.jsonl."""
-        self.history = _downsample_history([*history])
-        self.costs.restore_energy(history)
+        self.restore_rounds(history)
         stored = [
             EventLine(event["at"], event["node"], event["what"], event["bad"], event["wall_s"])
             for event in events
@@ -553,6 +563,11 @@ class RunState(View):
         for name, edge in away.items() if isinstance(away, dict) else ():
             if name in self.nodes:
                 self.nodes[name].current_edge = edge
+
+    def restore_rounds(self, history: Sequence[Mapping[str, Any]]) -> None:
+        """Restore the lines that earlier processes have written to metrics.jsonl."""
+        self.history = _downsample_history([*history])
+        self.costs.restore_energy(history)
 
     def _update_moves(self, metrics: RoundMetrics) -> None:
         """Note at which edges the devices have taken part in a round, and report their moves."""
@@ -591,7 +606,6 @@ class RunState(View):
         # Replace the list, never change it: the page reads it without the lock, and detects changes
         # by its identity.
         self.history = _downsample_history([*earlier, line])
-        self._record_change(("round", line))
 
     def add_line(
         self,
@@ -619,19 +633,16 @@ class RunState(View):
             wall = max(0.0, self.seconds - (now - at)) if self.phase == "training" else None
             line = EventLine(at, node, text, is_fault, wall, kind)
             self.lines.append(line)
-            self._record_change(("line", line))
+            self._changes.append(line)
+            self.change_count += 1
 
-    def get_changes_since(self, position: int) -> list[StateChange] | None:
-        """Return the changes since `change_count` was `position`; None if some were discarded."""
+    def get_changes_since(self, position: int) -> list[EventLine] | None:
+        """Return the lines since `change_count` was `position`; None if some were discarded."""
         with self.lock:
             behind = self.change_count - position
             if behind > len(self._changes):
                 return None
             return [self._changes[i] for i in range(-behind, 0)]
-
-    def _record_change(self, change: StateChange) -> None:
-        self._changes.append(change)
-        self.change_count += 1
 
 
 def _build_node_tree(config: Config) -> dict[str, NodeViewState]:
@@ -668,7 +679,7 @@ def _downsample_history(lines: list[Mapping[str, Any]]) -> list[Mapping[str, Any
     """Halve the history until it has at most `MAX_HISTORY_ROUNDS` lines.
 
     The last line is kept, and of each pair of other lines the one with more keys, which is the
-    evaluated round. page.js does the same with the lines that it receives later.
+    evaluated round.
     """
     while len(lines) > MAX_HISTORY_ROUNDS:
         *others, last = lines

@@ -190,9 +190,22 @@ def _describe_cost(summary: Summary, config: Config | None) -> Iterator[str]:
         yield f"privacy: {format_privacy_budget(summary.privacy, config)}"
 
 
+def format_faults(faults: Mapping[str, int]) -> str:
+    """Return the counts of `Summary.faults` that are not 0.
+
+    >>> format_faults({"reconnects": 2, "restarts": 1, "rejected": 0, "late": 3})
+    '2 reconnects, 1 restart, 3 late'
+    """
+    return ", ".join(
+        f"{count:,} {kind.removesuffix('s') if count == 1 else kind}"
+        for kind, count in faults.items()
+        if count
+    )
+
+
 def _describe_faults(summary: Summary) -> Iterator[str]:
-    if faults := [f"{count} {kind}" for kind, count in summary.faults.items() if count]:
-        yield f"faults: {', '.join(faults)}"
+    if faults := format_faults(summary.faults):
+        yield f"faults: {faults}"
 
 
 def _suggest_commands(

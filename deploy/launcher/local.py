@@ -107,9 +107,12 @@ def run_local(
                 remote_prefix=placement.launch_prefixes.get(name, ()),
             )
 
+    def is_new(name: str) -> bool:
+        return _read_write_time(out / name) not in (0, earlier_times[name])
+
     def can_go_on(placed: Config, dead: Collection[str]) -> bool:
         # Once the final model is written, only the comparison of `adapt` is left to do.
-        is_adapting = config.adapt is not None and _read_model_time(out) != earlier_model_time
+        is_adapting = config.adapt is not None and is_new(RunFiles.WEIGHTS)
         return (is_adapting and CLOUD not in dead) or _can_continue_without(placed, dead)
 
     def report_death(placed: Config, process: str, text: str, is_final: bool) -> None:
@@ -125,7 +128,9 @@ def run_local(
             record_death(names, text, is_final)
 
     ends: dict[str, str] = {}  # how the nodes have ended that stay dead
-    earlier_model_time = _read_model_time(out)  # a finished run can be extended
+    earlier_times = {  # a finished run can be extended
+        name: _read_write_time(out / name) for name in (RunFiles.WEIGHTS, RunFiles.SUMMARY)
+    }
     write_job_marker(out)
     with slurm.requeue_at_time_limit():
         # Repeats only if a Slurm job has lost a machine: all nodes are then placed anew.
@@ -144,6 +149,8 @@ def run_local(
                     can_go_on=partial(can_go_on, placement.config),
                     can_survive_kill=partial(_can_fail_over, placement.config),
                     report_death=partial(report_death, placement.config),
+                    is_over=partial(is_new, RunFiles.SUMMARY),
+                    report_stop=getattr(view, "stop_clock", lambda: None),
                 )
                 try:
                     supervisor.run([*build_commands(placement, events)])
@@ -177,10 +184,10 @@ def _make_node_error(config: Config, out: Path, failure: FailureCause) -> RunFai
     return RunFailed(error, "\n".join(filter(None, [advice, *logs])))
 
 
-def _read_model_time(out: Path) -> int:
-    """Return when the final model of a run folder was written, in nanoseconds; 0: never."""
+def _read_write_time(file: Path) -> int:
+    """Return when a file was written, in nanoseconds; 0: never."""
     with suppress(OSError):
-        return (out / RunFiles.WEIGHTS).stat().st_mtime_ns
+        return file.stat().st_mtime_ns
     return 0
 
 

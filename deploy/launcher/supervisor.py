@@ -85,6 +85,8 @@ class ProcessSupervisor:
             still ends the run.
         report_death: receives the name of a process that has died, how it has ended, and whether
             it stays dead.
+        is_over: returns whether the run has its result; no process is restarted after that.
+        report_stop: called before the remaining nodes are stopped.
     """
 
     def __init__(
@@ -97,7 +99,11 @@ class ProcessSupervisor:
         can_go_on: Callable[[Collection[str]], bool] = lambda dead: False,
         can_survive_kill: Callable[[Collection[str]], bool] = lambda dead: False,
         report_death: Callable[[str, str, bool], None] = lambda name, text, is_final: None,
+        is_over: Callable[[], bool] = lambda: False,
+        report_stop: Callable[[], None] = lambda: None,
     ) -> None:
+        self._report_stop = report_stop
+        self._is_over = is_over
         self._report_death = report_death
         self._can_go_on = can_go_on
         self._can_survive_kill = can_survive_kill
@@ -127,6 +133,7 @@ class ProcessSupervisor:
                 self._processes.start(command)
             self._supervise()
         finally:
+            self._report_stop()
             for role in roles:
                 left = self._processes.running
                 self._processes.stop(process for process in left if process.command.role == role)
@@ -140,14 +147,26 @@ class ProcessSupervisor:
             )
             if ended is None:
                 continue
-            if ended.exit_code == 0 and ended.command.role == "cloud" and not self._endless:
+            is_cloud = ended.command.role == "cloud"
+            if ended.exit_code == 0 and is_cloud and not self._endless:
                 break
-            self._handle_exit(ended)
-        # The children of a dead parent never learn of the end, so they are waited for only briefly.
-        has_orphans = any(role == "edge" for role in self._dead.values())
-        until = monotonic() + (ORPHAN_GRACE_S if has_orphans else EXIT_GRACE_S)
-        while self._processes.running and self._processes.wait_for_next_exit(until):
-            pass
+            is_error = is_cloud and ended.exit_code in _REPORTED_EXIT_CODES
+            if ended.exit_code and self._is_over() and not is_error:
+                self._dead[ended.command.name] = ended.command.role
+                if is_cloud:
+                    break
+            else:
+                self._handle_exit(ended)
+        ended_at = monotonic()
+        while self._processes.running:
+            # The children of a dead parent never learn of the end, so they get only a short time.
+            has_orphans = not {"cloud", "edge"}.isdisjoint(self._dead.values())
+            grace_s = ORPHAN_GRACE_S if has_orphans else EXIT_GRACE_S
+            ended = self._processes.wait_for_next_exit(ended_at + grace_s)
+            if ended is None:
+                break
+            if ended.exit_code:
+                self._dead[ended.command.name] = ended.command.role
 
     def _handle_exit(self, process: ManagedProcess) -> None:
         code = process.exit_code
@@ -194,7 +213,13 @@ class ProcessSupervisor:
         with open_log(command.log) as log, suppress(OSError):  # a full disk does not stop the run
             log.write(f"--- {text}\n".encode())
         self._report_death(command.name, text, False)
-        self._timers.enter(delay, 0, self._processes.start, (command,))
+        self._timers.enter(delay, 0, self._restart_process, (command,))
+
+    def _restart_process(self, command: ProcessSpec) -> None:
+        if command.role != "cloud" and self._is_over():  # it would wait for its parent in vain
+            self._dead[command.name] = command.role
+        else:
+            self._processes.start(command)
 
     def _fail_run(self, process: ManagedProcess) -> NoReturn:
         self._check()

@@ -9,6 +9,7 @@ from typing import IO
 from rich.console import Console
 from rich.table import Table
 
+from hierfl.cloud.views.summary import format_faults
 from hierfl.deploy.loadtest.results import LoadTestLogs, LoadTestResults
 from hierfl.report.plot import PlotCurve, PlotPanel, write_panels
 from hierfl.units import format_bytes, format_count, format_latency
@@ -19,7 +20,7 @@ TABLE_WIDTH_CHARS = 100
 def build_table_rows(results: LoadTestResults) -> list[tuple[str, str, str]]:
     """Return a load test's results as table rows of text: (quantity, value, remark)."""
     ballot = (results.parameters + 7) // 8
-    faults = ", ".join(f"{count} {kind}" for kind, count in results.faults.items() if count)
+    faults = format_faults(results.faults)
     first, *others = results.shares.items()
     return [
         ("all connected", format_latency(results.there_s), "from the first connection attempt"),

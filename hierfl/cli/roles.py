@@ -158,7 +158,7 @@ def cloud(
             launched=launched,
         ) as folder,
         lock_node_state(folder / RunFiles.CHECKPOINTS, name),
-        open_cloud_views(config, folder, endpoint, events, stay) as state,
+        open_cloud_views(config, folder, endpoint, events) as state,
     ):
         if config.app is not None:
             from hierfl.apps.server import run_app_cloud

@@ -98,7 +98,6 @@ def open_cloud_views(
     folder: Path,
     endpoint: HttpEndpoint | None,
     events: str = "",
-    stays: bool = False,
 ) -> Iterator[RunState]:
     """Yield the state of a run whose cloud is in this process, with all its views.
 
@@ -107,14 +106,13 @@ def open_cloud_views(
         folder: the run folder.
         endpoint: see `open_run_state`.
         events: the address at which the launcher (`hierfl run`) receives events; "": no launcher.
-        stays: see `open_run_state`.
     """
     from hierfl.cloud.exporters.factory import add_exporters
     from hierfl.cloud.views.relay import connect_event_sender
 
-    with open_run_state(config, folder, endpoint, stays=stays) as state:
+    with open_run_state(config, folder, endpoint) as state:
         if events:
-            state.add_views(connect_event_sender(events))
+            state.add_replica(connect_event_sender(events))
         add_exporters(state, folder)
         if config.app is None:  # Flower apps have their own output and threads
             from hierfl.cloud.views.factory import open_console_view
@@ -149,7 +147,6 @@ def open_run_state(
     folder: Path,
     endpoint: HttpEndpoint | None,
     controls: NodeControls | None = None,
-    stays: bool = False,
 ) -> Iterator[RunState]:
     """Yield the state of a run, and close its views at the end.
 
@@ -158,7 +155,6 @@ def open_run_state(
         folder: the run folder.
         endpoint: the socket of the web page, whose address is printed; None: there is no page.
         controls: the actions on nodes that the page offers.
-        stays: whether the page of the finished run follows at the same address.
     """
     from hierfl.cloud.views.state import RunState
     from hierfl.runs.failure import describe_failure
@@ -171,7 +167,7 @@ def open_run_state(
         if endpoint is not None:
             from hierfl.cloud.views.page.server import serve_page
 
-            serve_page(state, folder, endpoint, controls, stays)
+            serve_page(state, folder, endpoint, controls)
         try:
             yield state
         except KeyboardInterrupt:

@@ -7,7 +7,13 @@ from pathlib import Path
 from typing import Any, NotRequired, TypedDict, cast
 
 from hierfl.records.json_files import JsonRow, find_record
-from hierfl.typed_json import FiniteNumber, NonNegativeNumber, Timestamp, validate_json_value
+from hierfl.typed_json import (
+    FiniteNumber,
+    JsonCount,
+    NonNegativeNumber,
+    Timestamp,
+    validate_json_value,
+)
 
 
 class NodeStatus(TypedDict):
@@ -40,6 +46,7 @@ class RunStatus(TypedDict):
     seconds: NotRequired[NonNegativeNumber]
     awaited: NotRequired[list[str]]
     absences: NotRequired[str]
+    edge_payload: NotRequired[dict[str, JsonCount]]
     node_costs: NotRequired[NodeCosts | None]
 
 

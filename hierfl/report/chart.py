@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from html import escape
@@ -128,9 +129,9 @@ class ChartSeries:
 
 
 def choose_ticks(low: float, high: float) -> list[float]:
-    """Return multiples of 1, 2 or 5 times a power of ten in [low, high].
+    """Return multiples of 1, 2 or 5 times a power of ten that enclose [low, high].
 
-    >>> choose_ticks(0, 1)
+    >>> choose_ticks(0.1, 0.97)
     [0.0, 0.2, 0.4, 0.6, 0.8, 1.0]
     >>> choose_ticks(3, 3)
     [3.0]
@@ -140,9 +141,9 @@ def choose_ticks(low: float, high: float) -> list[float]:
     rough = (high - low) / MAX_TICK_INTERVALS
     power = 10.0 ** math.floor(math.log10(rough))
     step = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= rough * (1 - 1e-9))
-    first = math.ceil(low / step - 1e-9)
-    last = math.floor(high / step + 1e-9)
-    return [round(index * step, 12) for index in range(first, last + 1)]
+    first = math.floor(low / step + 1e-9)
+    last = math.ceil(high / step - 1e-9)
+    return [float(f"{index * step:.15g}") for index in range(first, last + 1)]
 
 
 def choose_log_ticks(low: float, high: float) -> list[float]:
@@ -157,7 +158,23 @@ def choose_log_ticks(low: float, high: float) -> list[float]:
         ticks = [value for value in values if low <= value <= high]
         if len(ticks) > 1:
             return ticks[:: math.ceil(len(ticks) / MAX_TICK_INTERVALS)]
-    return choose_ticks(low, high)
+    return [tick for tick in choose_ticks(low, high) if low <= tick <= high]
+
+
+def _enclose_in_log_ticks(low: float, high: float) -> list[float]:
+    """Return a few round values that enclose [low, high], which is positive.
+
+    >>> _enclose_in_log_ticks(15, 300), _enclose_in_log_ticks(15, 3000)
+    ([10.0, 20.0, 50.0, 100.0, 200.0, 500.0], [10.0, 100.0, 1000.0, 10000.0])
+    """
+    first = math.floor(math.log10(low))
+    last = math.ceil(math.log10(high))
+    values = [factor * 10.0**power for power in range(first, last + 1) for factor in (1, 2, 5)]
+    ticks = values[max(bisect_right(values, low) - 1, 0) : bisect_left(values, high) + 1]
+    if len(ticks) <= MAX_TICK_INTERVALS + 1:
+        return ticks
+    stride = math.ceil((last - first) / MAX_TICK_INTERVALS)
+    return [10.0**power for power in range(first, last + stride, stride)]
 
 
 def render_line_chart(
@@ -195,9 +212,11 @@ def render_line_chart(
         for curve in (*series, *beside)
         for _, value in (*curve.points, *curve.list_band_corners())
     ]
-    low, high = _pad_interval(min(ys), max(ys))
-    low = 0.0 if from_zero else low
-    y_ticks = choose_ticks(low, high)
+    low, high = _widen_single_value(min(ys), max(ys))
+    if y.endswith("accuracy") and min(ys) >= 0 and max(ys) <= 1:
+        low = max(low, 0.0)
+        high = min(high, 1.0)
+    y_ticks = choose_ticks(min(low, 0.0) if from_zero else low, high)
     longest = max((len(y_format(tick)) for tick in y_ticks), default=0)
     left = max(MARGIN_LEFT, round(CHARACTER_WIDTH * longest) + 8)
     right = width - MARGIN_RIGHT
@@ -206,7 +225,7 @@ def render_line_chart(
         xs, x == "bytes" and min(xs) > 0 and max(ends) > LOG_AXIS_RATIO * min(ends), left, right
     )
     x_ticks = [tick for tick in x_ticks if x not in ("round", "run") or tick % 1 == 0]
-    to_y = _make_linear_scale(low, high, CHART_HEIGHT - MARGIN_BOTTOM, MARGIN_TOP)
+    to_y = _make_linear_scale(y_ticks[0], y_ticks[-1], CHART_HEIGHT - MARGIN_BOTTOM, MARGIN_TOP)
     bottom = CHART_HEIGHT - MARGIN_BOTTOM
     parts = [
         f'<svg viewBox="0 0 {width} {CHART_HEIGHT}" role="img" '
@@ -295,19 +314,16 @@ def _build_x_axis(
 ) -> tuple[Callable[[float], float], list[float]]:
     """Return the function from values to positions from `left` to `right`, and the ticks."""
     if not is_logarithmic:
-        low = min(0.0, *xs)
-        high = max(xs)
-        linear_scale = _make_linear_scale(low, high, left, right)
-        return linear_scale, choose_ticks(low, high)
-    first = math.log10(min(xs))
-    last = math.log10(max(xs))
-    to_position = _make_linear_scale(first, last, left, right)
-    return lambda x: to_position(math.log10(x)), choose_log_ticks(min(xs), max(xs))
+        ticks = choose_ticks(min(0.0, *xs), max(xs))
+        return _make_linear_scale(ticks[0], ticks[-1], left, right), ticks
+    ticks = _enclose_in_log_ticks(min(xs), max(xs))
+    to_position = _make_linear_scale(math.log10(ticks[0]), math.log10(ticks[-1]), left, right)
+    return lambda x: to_position(math.log10(x)), ticks
 
 
-def _pad_interval(low: float, high: float) -> tuple[float, float]:
-    """Return the interval with a margin at both ends, so that it is never empty."""
-    margin = (high - low) * 0.05 or abs(high) * 0.05 or 1.0
+def _widen_single_value(low: float, high: float) -> tuple[float, float]:
+    """Return the interval, with a margin at both ends if it would be empty."""
+    margin = 0.0 if high > low else abs(high) * 0.05 or 1.0
     return low - margin, high + margin
 
 

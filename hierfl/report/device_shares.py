@@ -8,6 +8,7 @@ from hierfl.file_names import RunFiles
 from hierfl.records.metrics import DeviceShare
 from hierfl.report.sections import render_filled_columns
 from hierfl.runs.results import RunResult
+from hierfl.units import format_count
 
 MAX_DEVICE_ROWS = 50
 """The maximum number of a run's devices in the table; those with the least say come first."""
@@ -26,22 +27,20 @@ def render_shares_table(runs: Sequence[tuple[str, Mapping[str, DeviceShare]]]) -
     left_out = 0
     for prefix, by_device in runs:
         shares = sorted(by_device.items(), key=lambda entry: entry[1].heard_share)
+        is_weighted = any(share.made_up_share for share in by_device.values())
         left_out += len(shares[MAX_DEVICE_ROWS:])
         for name, share in shares[:MAX_DEVICE_ROWS]:
-            data = _format_share(share.data_share)
-            counted = _format_share(share.counted_share)
-            made_up = _format_share(share.made_up_share or None)
-            rows.append([prefix + name, data, counted, made_up, f"{share.ballots:,}"])
+            data = "" if share.data_share is None else f"{100 * share.data_share:.3g}%"
+            # These two have the digits of the warning about devices with little say.
+            counted = "" if share.counted_share is None else f"{share.counted_share:.0%}"
+            heard = f"{share.heard_share:.0%}" if is_weighted and counted else ""
+            rows.append([prefix + name, data, counted, heard, f"{share.ballots:,}"])
     headers = [
         "device",
         "share of the data",
         "steps with its ballot",
-        "steps made up for",
+        "steps counted for",
         "ballots",
     ]
-    more = f"<p>{left_out:,} more devices are in {RunFiles.SUMMARY}.</p>" if left_out else ""
-    return render_filled_columns(headers, rows) + more
-
-
-def _format_share(share: float | None) -> str:
-    return "" if share is None else f"{100 * share:.3g}%"
+    more = f"<p>{RunFiles.SUMMARY} has {format_count(left_out, 'more device')}.</p>"
+    return render_filled_columns(headers, rows) + (more if left_out else "")

@@ -33,7 +33,7 @@ ROUNDS = ["--set", "algorithm.rounds=1000000", "--set", "restart=always"]
 def shown_figures(tab: Tab) -> tuple[int, str, str]:
     """The last round whose figures the page shows, its accuracy and its loss."""
     number, accuracy, loss = tab.value(  # in one expression, since rounds arrive meanwhile
-        "showRounds(), [rows[rows.length - 1].round, $('metric').innerText, $('loss').innerText]"
+        "[rows[rows.length - 1].round, $('metric').innerText, $('loss').innerText]"
     )
     return int(number), accuracy, loss
 
@@ -149,10 +149,6 @@ def test_between_two_evaluations_the_page_shows_the_last_one(tmp_path: Path) -> 
     with shown(tmp_path, load_config(None, ["evaluate.every=2"]), rows) as tab:
         assert (tab.text("#metric"), tab.text("#loss")) == ("25.00 %", "0.5")
         tab.wait_for("$('charts').innerText.includes('accuracy')")
-        tab.value(  # of a long run, evaluated rounds are kept
-            "for (let i = 4; i < 4000; i++) addRound({round: i, ...(i % 10 ? {} : {loss: 1})})"
-        )
-        assert tab.value("rows.filter(row => 'loss' in row).length") == 1 + 399
 
 
 REGION = {"name": "north", "rounds": 1, "edges": [{"name": "east", "devices": 1}]}

@@ -158,8 +158,6 @@ def test_slow_and_lost_nodes_and_a_run_that_waits(tab: Tab, tmp_path: Path) -> N
 
         state.handle(finished())
         tab.wait_for("$('notice-title').innerText.includes('accuracy 87.31%')")
-        tab.value("run.downloads = [['Report', 'report.html']]; showDone({faults: {}})")
-        assert tab.value("$('downloads').firstChild.pathname") == "/report.html"
 
 
 def test_a_device_moves_to_another_edge(tab: Tab, tmp_path: Path) -> None:

@@ -1,19 +1,19 @@
 """Converts the state of a run into the JSON data and charts that the live page shows.
 
-A browser first receives `build_full_state()`, then changes; there is no state per browser.
+A browser receives `build_full_state()`, then its differences, and draws all from that one value.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
 from hierfl.cloud.views.page.nodes import FINAL_PHASES, NodeSerializer, get_live_costs
 from hierfl.cloud.views.page.notice import build_notice
-from hierfl.cloud.views.state import EventLine, RunState, StateChange
-from hierfl.cloud.views.summary import format_vote_lines
+from hierfl.cloud.views.state import EventLine, RunState
+from hierfl.cloud.views.summary import format_faults, format_vote_lines
 from hierfl.records.coverage import COVERAGE_KEY, Coverage
 from hierfl.records.metrics import (
     MAIN_METRICS,
@@ -44,22 +44,19 @@ MAX_NODES_WITH_COSTS = 60
 """The maximum number of nodes whose resource metrics the page shows."""
 
 
-def build_full_state(
-    state: RunState,
-    lines: Iterable[EventLine],
-    controls: Sequence[str],
-    downloads: Sequence[tuple[str, str]] = (),
-) -> dict[str, Any]:
-    """Return the full state of a run as JSON data, for a browser that has just connected.
+ChartRow = dict[str, float | None]
+
+
+def build_full_state(state: RunState, rows: Sequence[ChartRow] | None = None) -> dict[str, Any]:
+    """Return all that the page shows of a run's state, as JSON data.
 
     Args:
         state: the state of the run.
-        lines: the most recent lines of the event log.
-        controls: the names of the actions on nodes.
-        downloads: the label and the relative URL of each link that is shown when the run is done.
+        rows: `extract_chart_row` of each line of the history, if the caller has them already.
     """
     config = state.config
-    summary = state.summary
+    with state.lock:
+        lines = [*state.lines]
     return {
         "name": config.name,
         "algorithm": config.algorithm.name,
@@ -68,13 +65,10 @@ def build_full_state(
         "rounds": config.algorithm.rounds,
         "edge_steps": config.algorithm.edge_steps,
         "round_time": config.algorithm.round_seconds,
-        "history": [_extract_chart_row(line) for line in state.history],
+        "history": [*map(extract_chart_row, state.history)] if rows is None else rows,
         "events": [_serialize_event(line) for line in lines],
-        "summary": summary.to_json() if summary else None,
+        "faults": format_faults(state.summary.faults) if state.summary else "",
         "simulated": config.is_simulated,
-        "goes_on": config.repeat is not None,
-        "controls": [*controls],
-        "downloads": [[*download] for download in downloads],
         "now": build_current_values(state),
     }
 
@@ -86,16 +80,16 @@ def build_current_values(state: RunState) -> dict[str, Any]:
     waits = phase == "training" and notice.kind == "waiting"
     costs = get_live_costs(state)
     nodes = NodeSerializer(state, costs, waits)
-    forecast = state.forecast
+    parameters = state.forecast.d if state.forecast else 0
+    if state.summary:
+        parameters = state.summary.parameters
     return {
         "phase": phase,
         "waits": waits,
         "best": _serialize_earlier_best(state.outcome),
         "notice": {**asdict(notice), "lines": [*notice.lines]},
-        "d": forecast.d if forecast else None,
-        "round": state.round
-        if phase != "waiting"
-        else int(_get_last_metrics_line(state).get("round") or 0),
+        "d": parameters or None,
+        "round": state.round if phase != "waiting" else state.finished_rounds,
         "share": 1.0 if state.summary else state.progress_fraction,
         "seconds": state.run_seconds,
         "left": state.remaining_s if phase == "training" and not waits else None,
@@ -108,7 +102,7 @@ def build_current_values(state: RunState) -> dict[str, Any]:
         "bytes_round": None if state.summary else _get_last_metrics_line(state).get("round"),
         "recent_payload": state.recent_payload,
         "energy": format_run_energy(state.costs.summarize_energy(state.seconds)),
-        "votes": format_vote_lines(state.votes, forecast.d if forecast else 0),
+        "votes": format_vote_lines(state.votes, parameters),
         "costs": _list_node_costs(state, costs),
     }
 
@@ -119,7 +113,7 @@ def _serialize_earlier_best(outcome: RunOutcome | None) -> dict[str, Any] | None
         return None
     model = outcome.model
     coverage = model.coverage and model.coverage.to_counts()
-    return _extract_chart_row(
+    return extract_chart_row(
         {"round": model.round, "bytes": {}, METRICS_KEY: model.metrics, COVERAGE_KEY: coverage}
     )
 
@@ -170,7 +164,7 @@ def render_charts(history: Sequence[Mapping[str, Any]], metric: str = "loss") ->
     The main metric comes first, given `evaluate.metric` as `metric`. The loss follows, together
     with the training loss. Each chart also shows the worst device's value, if that is known.
     """
-    rows: list[dict[str, Any]] = [_extract_chart_row(line) for line in history]
+    rows: list[dict[str, Any]] = [extract_chart_row(line) for line in history]
     found = dict.fromkeys(name for row in rows for name in row)
     others = REQUIRED_LINE_KEYS | {"loss", "train_loss", "lr"}
     # A leading NUL marks the keys that this module adds to a row; they get no chart of their own.
@@ -199,32 +193,21 @@ def render_charts(history: Sequence[Mapping[str, Any]], metric: str = "loss") ->
     return {x: "".join(chart(name, x, key) for name in names) for x, key in axes.items()}
 
 
-def convert_change_to_message(change: StateChange) -> tuple[str, Any]:
-    """Return the name and the data of the server-sent event for a state change."""
-    match change:
-        case "line", line:
-            return "event", _serialize_event(line)
-        case "round", line:
-            return "round", _extract_chart_row(line)
-        case "done", summary:
-            return "done", summary.to_json()
-    return "bye", None
-
-
 def diff_states(before: Any, after: Any) -> Any:
-    """Return the parts of `after` that differ from `before`, by dict key or by list index.
+    """Return what turns `before` into `after`; `patched` in page.js applies the result.
 
-    A list of another length is returned whole. Removed dict keys cannot be expressed. `patched` in
-    page.js applies the result.
+    A list holds the one value that replaces `before`. A dict has the differences by key or by
+    index, and the new `length` of a list.
     """
     match before, after:
-        case dict(), dict():
-            changed = (key for key in after if key not in before or before[key] != after[key])
-            return {key: diff_states(before.get(key), after[key]) for key in changed}
-        case list(), list() if len(before) == len(after):
-            pairs = enumerate(zip(before, after, strict=True))
-            return {str(i): diff_states(old, new) for i, (old, new) in pairs if old != new}
-    return after
+        case dict(), dict() if before.keys() == after.keys():
+            changed = (key for key in after if before[key] != after[key])
+            return {key: diff_states(before[key], after[key]) for key in changed}
+        case list(), list():
+            pairs = enumerate(zip([*before, *[...] * len(after)], after, strict=False))
+            changes = {str(i): diff_states(old, new) for i, (old, new) in pairs if old != new}
+            return changes | ({} if len(before) == len(after) else {"length": [len(after)]})
+    return [after]
 
 
 def _get_last_metrics_line(state: RunState) -> Mapping[str, Any]:
@@ -235,7 +218,7 @@ def _serialize_event(line: EventLine) -> dict[str, Any]:
     return {"at": line.at, "node": line.node, "text": line.text, "bad": line.is_fault}
 
 
-def _extract_chart_row(line: Mapping[str, Any]) -> dict[str, float | None]:
+def extract_chart_row(line: Mapping[str, Any]) -> ChartRow:
     """Return the values of a line of metrics.jsonl that the charts can show, by column.
 
     The values are the line's own numbers, the worst device's metric, and the payload of all links.

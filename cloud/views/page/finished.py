@@ -39,6 +39,9 @@ class FinishedRunState(RunState):
         for node in walk_nodes(status["edges"] if status else ()):
             if node["name"] in self.nodes:
                 self.nodes[node["name"]].has_joined = True
+        payload = status.get("edge_payload", {}) if status else {}
+        for edge in self.edges:
+            edge.payload = payload.get(edge.name, 0)
 
     @property
     @override

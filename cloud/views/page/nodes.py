@@ -96,7 +96,7 @@ class NodeSerializer:
             "awake": count_expected_voters(self._state, edge, len(shown)),
             "round": last.round if last else None,
             "step": last.step if last else None,
-            "bytes": edge.payload if last else None,
+            "bytes": edge.payload or None,
             "steps_per_s": current.steps_per_s if current else None,
             "voters": current.voters if current else None,
         }

@@ -1,4 +1,7 @@
 // The live page: receives the state of the run, and shows it. tree.js draws the nodes.
+//
+// Each update changes `run`, and `render` then sets every part of the page from it, also to
+// nothing. So no part can keep what an earlier state or an earlier run has put there.
 
 const $ = id => document.getElementById(id);
 const make = (tag, name, text) => {
@@ -7,7 +10,8 @@ const make = (tag, name, text) => {
   if (text !== undefined) node.textContent = text;
   return node;
 };
-const MOST_ROUNDS = 2000;
+const RETRY_MS = 1000;
+const MAX_SILENCE_MS = 30000;   // three times KEEPALIVE_INTERVAL_S of server.py
 const PHASES = { waiting: "waiting", training: "training", done: "done", stopped: "stopped", paused: "waiting for the next run" };
 const WELL = new Set(["training", "voting", "waiting", "unknown", "done", "stopped", "paused"]);   // other states are troubles
 const WORST = "\0worst ", PAYLOAD = "\0payload";   // as in content.py; no metric has such a name
@@ -24,8 +28,11 @@ const NOTICE_OF_OLD_ADDRESS = {
   title: "This tab needs the new address",
   lines: ["Another run answers here, with another token. Open the address that hierfl has printed for it after “page:”."],
 };
-let run = null, rows = [], now = null, charts = {}, axis = "round";
+let run = null, rows = [], now = null;   // the state, its `history` and its `now`
+let axis = "round";
+let isConnected = false;
 let lost = null;   // without a connection, the notice that says why
+let said = "";     // the answer to the last button
 
 // -- words ----------------------------------------------------------------------------------------
 
@@ -57,6 +64,7 @@ const decimal = value => value && value < 0.95 ? value.toPrecision(2) : value.to
 const times = (full, sent) => sent ? (full / sent >= 9.95 ? Math.round(full / sent) : decimal(full / sent)) + "x" : "-";
 const isEdge = one => !one.is_device;  // a Flower app may have devices at the cloud
 const isHere = node => !ABSENT.has(node.state) && node.state !== "unknown";
+const isOver = () => ["done", "stopped"].includes(now?.phase);
 const since = node => node.since ? " since " + clock(node.since) : "";
 
 // -- what is known of the rounds --------------------------------------------------------------------
@@ -67,75 +75,72 @@ function metrics() {
   const order = name => [...run.first_metrics, name].indexOf(name);
   return [...found].sort((a, b) => order(a) - order(b));
 }
-function addRound(row) {
-  while (rows.length && rows[rows.length - 1].round >= row.round) rows.pop();
-  rows.push(row);
-  if (rows.length <= MOST_ROUNDS) return;
-  const last = rows.pop(), values = row => Object.keys(row || {}).length;   // an evaluated round has more
-  rows = [...rows.filter((one, i) => i % 2 ? values(one) > values(rows[i - 1]) : values(one) >= values(rows[i + 1])), last];
-}
 
 // -- the parts of the page ----------------------------------------------------------------------------
 
-function showWhole(whole) {
-  run = whole; rows = whole.history; now = whole.now; charts = {}; lost = null;
-  document.title = run.name + " - hierfl";
-  $("name").textContent = run.name;
-  $("events").replaceChildren();
-  run.events.forEach(showEvent);
-  showDone(run.summary);
-  showControls();
-  showNow(now);
-  showRounds();
-  showCharts();
+// Both functions leave an element alone if it has the content: a reader's selection stays, and a
+// screen reader does not repeat it.
+function setText(id, text) {
+  if ($(id).textContent !== text) $(id).textContent = text;
 }
-function showDone(summary) {
-  $("downloads").replaceChildren(...(summary ? run.downloads : []).map(([label, route]) => {
-    const link = make("a", "", label);
-    link.href = route + location.search;   // with the token
-    return link;
-  }));
-  const faults = Object.entries(summary?.faults || {}).filter(([, n]) => n).map(([kind, n]) => n + " " + kind);
-  $("survived").textContent = faults.length ? "survived: " + faults.join(", ") : "";
+const filledFrom = new Map();   // by element's id, the data of its children as JSON
+function fill(id, data, makeChildren = lines => lines.map(line => make("li", "", line))) {
+  const signature = JSON.stringify(data);
+  if (filledFrom.get(id) !== signature) $(id).replaceChildren(...makeChildren(data));
+  filledFrom.set(id, signature);
+}
+function parseHtml(html) {   // the cloud draws charts and tables as for a report, with all names escaped
+  return Object.assign(make("template"), { innerHTML: html }).content.childNodes;
+}
+
+function render() {
+  showPhase();
+  if (!run) return;
+  document.title = run.name + " - hierfl";
+  setText("name", run.name);
+  showProgress();
+  showFigures();
+  showCharts();
+  showControls();
+  showEvents();
+  showLinks();
+  showTree();
+  showCosts();
+  showResult();
 }
 function showControls() {
   $("controls").hidden = !run.controls.length;
-  if (!run.controls.length || $("node").options.length) return;
-  for (const one of [...now.regions, ...now.edges.flatMap(edge => [edge, ...edge.devices])]) $("node").append(new Option(one.name));
-  $("node").append(new Option("cloud"));
-  for (const action of run.controls) {
-    const button = make("button", "", action);
-    button.type = "button";
-    button.onclick = async () => {
-      const asked = new URLSearchParams(location.search);
-      asked.set("do", action); asked.set("node", $("node").value);
-      const answer = await fetch("control?" + asked, { method: "POST" });
-      $("said").textContent = await answer.text();
-    };
-    $("node").parentNode.append(button);
-  }
+  const nodes = [...now.regions, ...now.edges.flatMap(edge => [edge, ...edge.devices])];
+  const names = run.controls.length ? [...nodes.map(node => node.name), "cloud"] : [];
+  const chosen = $("node").value;
+  fill("node", names, () => names.map(name => new Option(name, name, false, name === chosen)));
+  fill("actions", run.controls, actions => actions.map(action => {
+    return Object.assign(make("button", "", action), { type: "button", onclick: () => control(action) });
+  }));
+  const obstacle = isOver() ? "The run has ended." : isConnected ? "" : "There is no connection to the run.";
+  for (const element of [$("node"), ...$("actions").children]) element.disabled = Boolean(obstacle);
+  setText("said", obstacle || said);
+}
+async function control(action) {
+  const asked = new URLSearchParams(location.search);
+  asked.set("do", action); asked.set("node", $("node").value);
+  said = await fetch("control?" + asked, { method: "POST" }).then(answer => answer.text()).catch(() => "The run has not answered.");
+  render();
 }
 function showPhase() {
-  const phase = lost ? "lost" : now.waits ? "waiting" : now.phase;
-  $("phase").className = "pill " + phase;
-  $("phase").textContent = lost ? "connection lost" : PHASES[phase];
+  const phase = lost ? "lost" : now?.waits ? "waiting" : now?.phase;
+  $("phase").className = "pill " + (phase ?? "");
+  setText("phase", lost ? "connection lost" : PHASES[phase] ?? "connecting");
   document.body.classList.toggle("stale", Boolean(lost));
-  document.body.classList.toggle("waits", now.waits);
-  showNotice(lost || now.notice);
-}
-function showNotice(notice) {
-  const awaited = notice.kind === "waiting" ? now.awaited : [];
+  document.body.classList.toggle("waits", Boolean(now?.waits));
+  const notice = lost ?? now?.notice ?? { kind: "", title: "", lines: [] };
   $("notice").hidden = !notice.kind;
   $("notice").className = "notice " + notice.kind;
-  // A screen reader reads the title at each assignment.
-  if ($("notice-title").textContent !== notice.title) $("notice-title").textContent = notice.title;
-  $("notice-lines").replaceChildren(...notice.lines.map(line => make("li", "", line)));
-  $("awaited").replaceChildren(...awaited.map(line => make("li", "", "waiting for " + line)));
+  setText("notice-title", notice.title);
+  fill("notice-lines", notice.lines);
+  fill("awaited", notice.kind === "waiting" ? now.awaited.map(line => "waiting for " + line) : []);
 }
-function showNow(news) {
-  now = news;
-  showPhase();
-  if (now.best) showRounds();
+function showProgress() {
   const edges = now.edges.filter(isEdge).length, devices = now.edges.reduce((n, edge) => n + (isEdge(edge) ? edge.devices.length : 1), 0);
   $("what").textContent = [run.algorithm, run.model + (now.d ? ", " + plural(now.d, "parameter") : ""),
     (edges ? plural(edges, "edge") + ", " : "") + plural(devices, "device")].join(" · ");
@@ -150,25 +155,23 @@ function showNow(news) {
   const network = total(now.network_bytes) && total(now.network_bytes) + now.recent_payload;
   $("sent").textContent = network || sent ? size(network || sent) : "-";
   $("sent-note").textContent = network ? "with all headers; payload " + size(sent).replace(" ", "\u00a0") : sent ? "payload only" : "";
-  showLinks();
-  showTree();
-  showCosts();
-  showResult(now.result);
-  $("vote-card").hidden = !now.votes.length;
-  $("votes").replaceChildren(...now.votes.map(line => make("p", "", line)));
 }
-let shownResult = "";
-function showResult(result) {
-  if (shownResult === JSON.stringify(result)) return;   // a reader's selection stays
-  shownResult = JSON.stringify(result);
-  $("files").replaceChildren(...result.files.map(line => make("li", "", line)));
-  $("hash").replaceChildren(...result.checksums.map(line => make("div", "", line)));
+function showResult() {
+  const result = now.result;
+  fill("files", lost ? [] : result.files);
+  fill("hash", lost ? [] : result.checksums, lines => lines.map(line => make("div", "", line)));
+  setText("survived", run.faults && !lost ? "survived: " + run.faults : "");
+  fill("downloads", isConnected ? run.downloads : [], links => links.map(([label, route]) => {
+    return Object.assign(make("a", "", label), { href: route + location.search });   // with the token
+  }));
   $("warning-card").hidden = !result.warnings.length;
-  $("warnings").replaceChildren(...result.warnings.map(line => make("li", "", line)));
+  fill("warnings", result.warnings);
   $("summary-card").hidden = !result.text;
-  $("summary").textContent = result.text;
+  setText("summary", result.text);
   $("share-card").hidden = !result.shares;
-  $("shares").innerHTML = result.shares;   // the report's table, with all names escaped
+  fill("shares", result.shares, parseHtml);
+  $("vote-card").hidden = !now.votes.length;
+  fill("votes", now.votes, lines => lines.map(line => make("p", "", line)));
 }
 function showCosts() {
   $("cost-card").hidden = !now.costs.length && !now.energy;
@@ -180,7 +183,6 @@ function showCosts() {
   }));
 }
 function showLinks() {
-  if (!total(now.bytes)) return;
   $("links-title").textContent = "Payload" + (now.baseline && ", compared with " + now.baseline);
   $("links-round").textContent = now.bytes_round ? "until round " + now.bytes_round.toLocaleString("en") : "";
   const above = { device: now.edges.some(isEdge) ? "edges" : "cloud", edge: now.regions.length ? "cloud or region" : "cloud", region: "cloud" };
@@ -193,42 +195,44 @@ function showLinks() {
     bar.append(fill); box.append(row, bar);
     return box;
   }));
+  if (!total(now.bytes)) $("links").append(make("p", "dim", "No round is done yet."));
 }
 function showTree() {
   const all = now.edges.flatMap(edge => isEdge(edge) ? edge.devices : [edge]);
   const there = all.filter(isHere).length;
-  const isOver = ["done", "stopped"].includes(now.phase);
-  $("quorum").textContent = isOver ? "" : there + " of " + plural(all.length, "device") + " connected";
+  const isKnown = !lost && ["waiting", "training"].includes(now.phase);
+  $("quorum").textContent = isKnown ? there + " of " + plural(all.length, "device") + " connected" : "";
   drawTree(now);
 }
-function showEvent(event) {
-  const item = make("li", event.bad ? "bad" : "");
-  item.append(make("span", "dim", clock(event.at)), make("strong", "", event.node), make("span", "", event.text));
-  $("events").prepend(item);
-  while ($("events").children.length > 200) $("events").lastChild.remove();
+function showEvents() {
+  fill("events", run.events, events => events.toReversed().map(event => {
+    const item = make("li", event.bad ? "bad" : "");
+    item.append(make("span", "dim", clock(event.at)), make("strong", "", event.node), make("span", "", event.text));
+    return item;
+  }));
 }
-function showRounds() {
-  const last = rows[rows.length - 1];
-  if (!last) return;
+function showFigures() {
   const [main] = metrics();
   // At the end, the cards show the model that counts. Not every round may be evaluated.
-  const evaluated = now.best ? { ...rows.find(row => row.round === now.best.round), ...now.best } : rows.findLast(row => "loss" in row || main in row) || last;
-  $("metric-name").textContent = main || "accuracy";
-  $("metric").textContent = main ? figure(main, evaluated[main]) : "-";
-  const best = main ? rows.filter(row => !row[MISSING]).map(row => row[main]).filter(v => v !== null && v !== undefined) : [];
+  const evaluated = now.best ? { ...rows.find(row => row.round === now.best.round), ...now.best } : rows.findLast(row => "loss" in row || main in row) ?? {};
   // The evaluation may lag behind the round that the page shows at its top.
-  const gap = row => row[MISSING] ? `, on only ${row[EVALUATORS]} of ${row[EVALUATORS] + row[MISSING]} devices` : "";
-  const after = row => (now.best ? "the best model, " : "") + "after round " + row.round.toLocaleString("en") + gap(row);
-  const note = after(evaluated) + (best.length && main === "accuracy" ? ", highest " + figure(main, Math.max(...best)) : "");
-  const worst = name => WORST + name in evaluated ? ", worst device " + figure(name, evaluated[WORST + name]) : "";
-  $("metric-note").textContent = note + (main ? worst(main) : "");
-  const withLoss = "loss" in evaluated ? evaluated : last;
-  $("loss").textContent = figure("loss", "loss" in withLoss ? withLoss.loss : withLoss.train_loss);
-  $("loss-note").textContent = after(withLoss) + ", training " + figure("loss", withLoss.train_loss) + worst("loss");
+  const gap = evaluated[MISSING] ? `, on only ${evaluated[EVALUATORS]} of ${evaluated[EVALUATORS] + evaluated[MISSING]} devices` : "";
+  const after = row => "after round " + row.round.toLocaleString("en");
+  const describe = (name, remark) => (now.best ? "the best model, " : "") + after(evaluated) + gap + remark
+    + (WORST + name in evaluated ? ", worst device " + figure(name, evaluated[WORST + name]) : "");
+  const accuracies = main === "accuracy" ? rows.filter(row => !row[MISSING]).map(row => row[main]).filter(Number.isFinite) : [];
+  const highest = accuracies.length ? ", highest " + figure(main, Math.max(...accuracies)) : "";
+  setText("metric-name", main ?? "metric");
+  setText("metric", figure(main, evaluated[main]));
+  setText("metric-note", main in evaluated ? describe(main, highest) : rows.length ? "not evaluated" : "");
+  const trained = "loss" in evaluated ? evaluated : rows.at(-1);
+  const training = Number.isFinite(trained?.train_loss) ? ", training " + figure("loss", trained.train_loss) : "";
+  setText("loss", figure("loss", evaluated.loss));
+  setText("loss-note", "loss" in evaluated ? describe("loss", training) : trained ? "not evaluated" + (training && training + " " + after(trained)) : "");
 }
-function showCharts() {  // the cloud draws them like a report's charts, with all names escaped
+function showCharts() {
   const none = now.phase === "done" && !rows.length ? "There were no rounds of training." : rows.length ? "There are no metrics yet." : "No round is done yet.";
-  $("charts").innerHTML = charts[axis] || `<p class="dim">${none}</p>`;
+  fill("charts", run.charts[axis] || `<p class="dim">${none}</p>`, parseHtml);
 }
 for (const [key, words] of Object.entries(AXES)) {
   const button = make("button", "", words);
@@ -237,7 +241,7 @@ for (const [key, words] of Object.entries(AXES)) {
   button.onclick = () => {
     axis = key;
     for (const one of $("axes").children) one.setAttribute("aria-pressed", one === button);
-    showCharts();
+    render();
   };
   $("axes").append(button);
 }
@@ -245,39 +249,40 @@ for (const [key, words] of Object.entries(AXES)) {
 // -- the connection -----------------------------------------------------------------------------------
 
 function patched(old, news) {  // see diff_states() in content.py
-  if (Array.isArray(news) || Object(news) !== news || Object(old) !== old) return news;
+  if (Array.isArray(news)) return news[0];
   for (const key in news) old[key] = patched(old[key], news[key]);
   return old;
 }
-let dirty = false;
-function redraw() {  // many rounds may come at once
-  if (dirty) return;
-  dirty = true;
-  requestAnimationFrame(() => { dirty = false; showRounds(); });
-}
+// The page never stops listening: the run may be resumed, or another one may start at this address.
 function connect() {
-  const source = new EventSource("events" + (location.search || "?") + "&changes&charts");
-  const on = (kind, act) => source.addEventListener(kind, event => act(JSON.parse(event.data)));
-  on("whole", showWhole);
-  on("now", news => { lost = null; showNow(news); });
-  on("change", news => { lost = null; showNow(patched(now, news)); });
-  on("round", row => { addRound(row); redraw(); });
-  on("charts", news => { charts = news; showCharts(); });
-  on("event", showEvent);
-  on("done", showDone);
-  const again = () => setTimeout(connect, 1000);
-  on("bye", () => { source.close(); showCharts(); if (run.goes_on) again(); });
-  source.onerror = async () => {
-    const wasRefused = source.readyState === EventSource.CLOSED;   // a server has answered
+  const source = new EventSource("events" + location.search);
+  let silence = setTimeout(fail, MAX_SILENCE_MS);
+  function receive(state) {
+    run = state; rows = run.history; now = run.now; isConnected = true; lost = null;
+    clearTimeout(silence);
+    silence = setTimeout(fail, MAX_SILENCE_MS);
+    render();
+  }
+  function retry(notice) {
+    isConnected = false; lost = notice; said = "";
+    setTimeout(connect, RETRY_MS);
+    render();
+  }
+  function close() {
     source.close();
-    const isOver = now && ["done", "stopped", "paused"].includes(now.phase);
-    if (isOver && !run.goes_on) return;
+    clearTimeout(silence);
+  }
+  async function fail() {
+    const wasRefused = source.readyState === EventSource.CLOSED;   // a server has answered
+    close();
     // An EventSource does not tell the status of the answer.
     const answer = wasRefused && await fetch(location.href, { method: "HEAD" }).catch(() => null);
-    lost = answer?.status === 403 ? NOTICE_OF_OLD_ADDRESS : isOver ? null : NOTICE_OF_LOST_CLOUD;
-    if (run) showPhase(); else $("phase").textContent = "connection lost";
-    again();  // the cloud may start again
-  };
+    retry(answer?.status === 403 ? NOTICE_OF_OLD_ADDRESS : isOver() ? null : NOTICE_OF_LOST_CLOUD);
+  }
+  source.addEventListener("whole", event => receive(JSON.parse(event.data)));
+  source.addEventListener("change", event => receive(patched(run, JSON.parse(event.data))));
+  source.addEventListener("bye", () => { close(); retry(null); });
+  source.onerror = fail;
 }
-addEventListener("resize", () => now && drawTree(now));
+addEventListener("resize", render);
 connect();

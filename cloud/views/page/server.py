@@ -1,6 +1,6 @@
 """The live page: a view that serves the state of a run to browsers, from a thread of its own.
 
-The page is a single document, which receives updates as server-sent events.
+The page is a single document, which receives the state and its changes as server-sent events.
 """
 
 from __future__ import annotations
@@ -38,8 +38,9 @@ from hierfl.cloud.views.page import content
 from hierfl.cloud.views.page.document import load_page_html
 from hierfl.cloud.views.page.endpoint import HttpEndpoint, get_or_create_token
 from hierfl.cloud.views.page.finished import FinishedRunState
+from hierfl.cloud.views.page.nodes import FINAL_PHASES
 from hierfl.cloud.views.page.result import ResultSerializer, is_offered
-from hierfl.cloud.views.state import RunState, StateChange
+from hierfl.cloud.views.state import RunState
 from hierfl.config import CLOUD, Config
 from hierfl.errors import HierflError
 from hierfl.file_names import RunFiles
@@ -58,7 +59,7 @@ CHART_INTERVAL_PER_ROUND_S = 0.005
 share of the CPU, also in a long run, where one more round is hardly visible."""
 
 KEEPALIVE_INTERVAL_S = 10.0
-"""Seconds after which a browser receives a comment if there is no update."""
+"""Seconds after which a browser receives an empty change; page.js gives up a silent connection."""
 
 MAX_CONCURRENT_REQUESTS = 64
 SHUTDOWN_TIMEOUT_S = 3.0
@@ -154,7 +155,6 @@ class LivePageServer(BackgroundHttpServer):
         endpoint: the address.
         controls: actions by name; each takes a node's name and returns a message. With controls,
             every browser needs a token.
-        stays: whether `serve_finished_page` follows at this address; browsers then connect again.
 
     Raises:
         HierflError: if the run folder cannot be read, or a token cannot be written there.
@@ -166,10 +166,8 @@ class LivePageServer(BackgroundHttpServer):
         folder: Path,
         endpoint: HttpEndpoint,
         controls: NodeControls | None = None,
-        stays: bool = False,
     ) -> None:
         self._controls = controls or {}
-        self._stays = stays
         self._downloads = {
             name: folder / name
             for name in DOWNLOAD_LABELS
@@ -187,36 +185,49 @@ class LivePageServer(BackgroundHttpServer):
         )
         for line in format_run_history(home) if repeats else ():
             state.add_line(CLOUD, line)
-        self._current_values = dict[str, Any]()
-        self._values_computed_at = -REFRESH_INTERVAL_S
-        self._charts_message = ""
+        self._page_state = dict[str, Any]()
+        self._page_state_due_at = 0.0
+        self._rows_by_line: dict[int, tuple[Mapping[str, Any], content.ChartRow]] = {}
+        self._charts = dict[str, str]()
         self._charted_history = list[Mapping[str, Any]]()
         self._charts_due_at = 0.0
         super().__init__(self._create_app(endpoint), endpoint, "the live page")
 
     # -- in the page's thread --------------------------------------------------------------------
 
-    def _build_current_values(self) -> dict[str, Any]:
-        return {**content.build_current_values(self._state), "result": self._result.serialize()}
+    def _get_page_state(self, is_fresh: bool) -> dict[str, Any]:
+        """Return all that the page shows; browsers share a recent value, unless `is_fresh`."""
+        if is_fresh or time.monotonic() >= self._page_state_due_at:
+            history = self._state.history
+            has_best = RunFiles.BEST_WEIGHTS in self._downloads
+            labels = DOWNLOAD_LABELS | (LAST_MODEL_LABELS if has_best else {})
+            page_state = content.build_full_state(self._state, self._get_rows(history))
+            page_state["now"]["result"] = self._result.serialize()
+            self._page_state = page_state | {
+                "charts": self._get_charts(history, is_fresh),
+                "controls": [*self._controls],
+                "downloads": [[labels[name], name] for name in self._downloads],
+            }
+            self._page_state_due_at = time.monotonic() + REFRESH_INTERVAL_S / 2
+        return self._page_state
 
-    def _get_current_values(self) -> dict[str, Any]:
-        """Return the values that change with each step, cached for all browsers."""
-        if time.monotonic() - self._values_computed_at > REFRESH_INTERVAL_S / 2:
-            self._current_values = self._build_current_values()
-            self._values_computed_at = time.monotonic()
-        return self._current_values
+    def _get_rows(self, history: Sequence[Mapping[str, Any]]) -> list[content.ChartRow]:
+        """Return the rows of the history's lines; each line is converted only once."""
+        known = self._rows_by_line  # it holds the lines too, so that their ids stay in use
+        self._rows_by_line = {
+            id(line): known.get(id(line)) or (line, content.extract_chart_row(line))
+            for line in history
+        }
+        return [row for _, row in self._rows_by_line.values()]
 
-    def _get_charts_message(self, at_once: bool = False) -> str:
-        """Return the message with the charts, which are drawn once for all browsers."""
-        rounds = self._state.history
+    def _get_charts(self, history: list[Mapping[str, Any]], is_fresh: bool) -> dict[str, str]:
+        """Return the charts; those of a long run are drawn less often, unless `is_fresh`."""
         now = time.monotonic()
-        if rounds is not self._charted_history and (at_once or now >= self._charts_due_at):
-            self._charts_message = _format_server_sent_event(
-                "charts", content.render_charts(rounds, self._state.config.evaluate.metric)
-            )
-            self._charted_history = rounds
-            self._charts_due_at = now + CHART_INTERVAL_PER_ROUND_S * len(rounds)
-        return self._charts_message
+        if history is not self._charted_history and (is_fresh or now >= self._charts_due_at):
+            self._charts = content.render_charts(history, self._state.config.evaluate.metric)
+            self._charted_history = history
+            self._charts_due_at = now + CHART_INTERVAL_PER_ROUND_S * len(history)
+        return self._charts
 
     # -- what browsers ask for -------------------------------------------------------------------
 
@@ -259,13 +270,8 @@ class LivePageServer(BackgroundHttpServer):
         return FileResponse(file, headers=SECURITY_HEADERS, filename=saved_as)
 
     async def _serve_events(self, request: Request) -> Response:
-        """Send the state and its updates: with ?changes only what changes; ?charts adds charts."""
         return self._check_token(request) or StreamingResponse(
-            self._stream_updates(
-                "changes" in request.query_params, "charts" in request.query_params
-            ),
-            media_type="text/event-stream",
-            headers=SECURITY_HEADERS,
+            self._stream_updates(), media_type="text/event-stream", headers=SECURITY_HEADERS
         )
 
     async def _serve_control(self, request: Request) -> Response:
@@ -276,6 +282,8 @@ class LivePageServer(BackgroundHttpServer):
         node = request.query_params.get("node", "")
         if action is None:
             return PlainTextResponse("There is no such action.\n", status_code=404)
+        if self._state.phase in FINAL_PHASES:
+            return PlainTextResponse("The run has ended.\n", status_code=409)
         try:
             done = await run_in_threadpool(action, node)
         except HierflError as error:
@@ -283,52 +291,22 @@ class LivePageServer(BackgroundHttpServer):
         self._state.add_line(node, f"{done} from the page")
         return PlainTextResponse(f"{node}: {done}\n")
 
-    async def _stream_updates(self, only_changes: bool, has_charts: bool) -> AsyncIterator[str]:
-        """Yield the whole state, then the changes, until the run is over."""
-        state = self._state
-        position = 0
-        idle_s = 0.0
-        charts = ""
-        shown: dict[str, Any] = {}
-        changes: list[StateChange] | None = None
-        while True:
-            # At the start, and whenever this browser has fallen too far behind, send everything.
-            if changes is None:
-                with state.lock:  # so that no line comes twice
-                    position = state.change_count
-                    lines = [*state.lines]
-                has_best = RunFiles.BEST_WEIGHTS in self._downloads
-                labels = DOWNLOAD_LABELS | (LAST_MODEL_LABELS if has_best else {})
-                links = [(labels[name], name) for name in self._downloads]
-                full_state = content.build_full_state(state, lines, [*self._controls], links)
-                full_state["goes_on"] |= self._stays
-                full_state["now"]["result"] = self._result.serialize()
-                shown = full_state["now"]
-                yield _format_server_sent_event("whole", full_state)
-            is_over = ("end", None) in (changes or ())
-            if has_charts and (drawn := self._get_charts_message(is_over)) != charts:
-                yield (charts := drawn)
-            for change in changes or ():
-                kind, data = content.convert_change_to_message(change)
-                if kind == "bye":
-                    yield _format_server_sent_event("now", self._build_current_values())
-                yield _format_server_sent_event(kind, data)
-                if kind == "bye":
-                    return
-            if (now := self._get_current_values()) != shown:
-                before = shown
-                shown = now
-                idle_s = 0.0
-                if only_changes:
-                    yield _format_server_sent_event("change", content.diff_states(before, shown))
-                else:
-                    yield _format_server_sent_event("now", shown)
-            elif (idle_s := idle_s + REFRESH_INTERVAL_S) > KEEPALIVE_INTERVAL_S:
-                idle_s = 0.0
-                yield ": nothing new\n\n"
+    async def _stream_updates(self) -> AsyncIterator[str]:
+        """Yield the whole state, then its changes, until the server closes."""
+        shown = self._get_page_state(is_fresh=True)
+        yield _format_server_sent_event("whole", shown)
+        sent_at = time.monotonic()
+        is_closing = False
+        while not is_closing:
             await asyncio.sleep(REFRESH_INTERVAL_S)
-            changes = state.get_changes_since(position)
-            position += len(changes or ())
+            is_closing = self._server.should_exit
+            current = self._get_page_state(is_fresh=is_closing)
+            changes = content.diff_states(shown, current)
+            shown = current
+            if changes or time.monotonic() - sent_at > KEEPALIVE_INTERVAL_S:
+                sent_at = time.monotonic()
+                yield _format_server_sent_event("change", changes)
+        yield _format_server_sent_event("bye", None)
 
 
 class _LimitedHttpConnection(H11Protocol):
@@ -354,10 +332,9 @@ def serve_page(
     folder: Path,
     endpoint: HttpEndpoint,
     controls: NodeControls | None = None,
-    stays: bool = False,
 ) -> None:
     """Add the live page to the views of a run, and print its address; see `LivePageServer`."""
-    page = LivePageServer(state, folder, endpoint, controls, stays)
+    page = LivePageServer(state, folder, endpoint, controls)
     state.add_views(page)
     print(f"page: {page.url}", flush=True)
 
@@ -393,7 +370,7 @@ def serve_finished_page(config: Config, endpoint: HttpEndpoint, folder: Path) ->
     with ExitStack() as stack:
         try:
             state = stack.enter_context(closing(FinishedRunState(config, folder)))
-            serve_page(state, folder, endpoint, stays=True)
+            serve_page(state, folder, endpoint)
         except HierflError as error:
             log.warning("%s", error)
             endpoint.listener.close()

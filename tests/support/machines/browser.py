@@ -40,7 +40,8 @@ class Tab:
     """One tab.
 
     Attributes:
-        complaints: what the browser's console has said.
+        complaints: what the browser's console has said, except that a page has found no server:
+            it goes on asking after the end of its run.
     """
 
     def __init__(self, socket: Any) -> None:
@@ -57,7 +58,10 @@ class Tab:
         while True:
             answer = json.loads(self._socket.recv(timeout=LIMIT_S))
             if answer.get("method") in ("Runtime.exceptionThrown", "Log.entryAdded"):
-                self.complaints.append(json.dumps(answer["params"]))
+                entry = answer["params"].get("entry", {})
+                is_retry = "/events" in entry.get("url", "") and "ERR_CONNECTION" in entry["text"]
+                if not is_retry:
+                    self.complaints.append(json.dumps(answer["params"]))
             if answer.get("id") == self._number:
                 result: dict[str, Any] = answer.get("result", {})
                 return result

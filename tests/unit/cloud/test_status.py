@@ -328,10 +328,10 @@ def test_an_awaited_edge_stands_for_the_devices_that_it_waits_for() -> None:
         state.update(EdgeProgress(parent, awaited))
         return [line.split(" since")[0] for line in describe_awaited_replies(state)]
 
-    state.update(EdgePresence("east", True))
+    state.handle(EdgePresence("east", True))
     vote = RepliesAwaited(ballots=(("east-1", 5.0), ("stranger", 5.0)))
     assert report("east", vote) == [], "the cloud has gone on without the edge"
     edge = RepliesAwaited((("east", 5.0),))
     assert report("cloud", edge) == ["east-1: no ballot for the vote"]
-    state.update(EdgePresence("east", False))
+    state.handle(EdgePresence("east", False))
     assert report("cloud", edge) == ["east: no reply"]

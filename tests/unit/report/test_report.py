@@ -260,10 +260,11 @@ def test_names_are_text_not_markup(runs: list[Path]) -> None:
 
 
 @given(st.floats(-1e6, 1e6), st.floats(1e-3, 1e6))
-def test_ticks_lie_within_and_are_few(low: float, span: float) -> None:
+def test_ticks_enclose_the_values_and_are_few(low: float, span: float) -> None:
     ticks = choose_ticks(low, low + span)
-    assert len(ticks) <= 12
-    assert all(low - span * 1e-6 <= tick <= low + span * (1 + 1e-6) for tick in ticks)
+    assert len(ticks) <= 7
+    assert ticks[0] <= low + span * 1e-6 and low - span * 1e-6 < ticks[1]
+    assert ticks[-2] < low + span * (1 + 1e-6) and low + span * (1 - 1e-6) <= ticks[-1]
 
 
 @given(st.lists(st.tuples(st.floats(1, 1e9), st.floats(-1e3, 1e3)), min_size=1, max_size=20))

@@ -82,7 +82,7 @@ def read_report(folder):
 def show_page(folder):
     state = FinishedRunState(load_config(folder / "config.yaml"), folder)
     result = ResultSerializer(state, folder).serialize()
-    return content.build_full_state(state, [], []), result
+    return content.build_full_state(state), result
 
 
 def test_every_view_leads_with_the_best_model(tmp_path):

@@ -53,9 +53,9 @@ def test_the_page_of_a_finished_run_has_result_report_and_model(run_folder, caps
         assert get(f"{url}config.yaml")[0] == 404
         assert get(url, Host="localhost:8080")[0] == 200
         assert get(f"{url}model.safetensors", Host="elsewhere.example")[0] == 400
-    assert whole["summary"] == SUMMARY.to_json()
     now = whole["now"]
     assert (now["phase"], now["round"], now["seconds"]) == ("done", 10, 83.4)
+    assert SUMMARY.model_sha256 in now["result"]["text"]
     assert now["steps_per_s"] == SUMMARY.steps_per_s > 0
     assert now["result"]["checksums"] == [f"SHA-256 of model.safetensors: {SHA256_OF_ABC}"]
     assert [device["name"] for device in now["edges"][0]["devices"]] == ["east-7"]

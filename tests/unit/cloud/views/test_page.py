@@ -28,7 +28,7 @@ from hierfl.config.sections import Repeat
 from hierfl.errors import ConfigError, RunFailed
 from hierfl.file_names import RunFiles
 from tests.unit.cloud.views.events import CONFIG, FORECAST, evaluated, finished, step
-from tests.unit.cloud.views.page_client import LIMIT_S, events, get
+from tests.unit.cloud.views.page_client import LIMIT_S, events, get, read_last_state
 from tests.unit.conftest import Run
 
 
@@ -83,39 +83,37 @@ def test_history_comes_first_then_what_happens_then_the_end(tmp_path: Path) -> N
         state.handle(evaluated(3, 0.9))
         state.handle(finished())
         state.close()
-        seen = list(stream)
-    kinds = [kind for kind, _ in seen]
-    assert kinds[-1] == "bye" and {"now", "round", "event", "done"} <= set(kinds)
-    assert next(data for kind, data in seen if kind == "round")["accuracy"] == 0.9
-    assert next(data for kind, data in seen if kind == "done")["model_sha256"] == "ab" * 32
+        last = read_last_state(whole, stream)
+    assert [row["accuracy"] for row in last["history"]] == [0.8123, 0.8123, 0.9]
+    assert last["events"][-1]["text"].startswith("the run is done")
+    assert "ab" * 32 in last["now"]["result"]["text"]
 
 
 def test_the_last_charts_come_before_the_end_and_names_are_text(tmp_path: Path) -> None:
     name = '<script>"$a$" & b'
     with page(tmp_path) as (url, state):
-        stream = events(at(url, "events") + "?charts")
-        next(stream)
+        stream = events(at(url, "events"))
+        _, whole = next(stream)
         state.handle(TrainingStarted(FORECAST))
         for number in (1, 2, 3):
             metrics = replace(evaluated(number).metrics, figures={name: number + 0.5})
             state.handle(RoundEvaluated(metrics))
         state.close()
-        *_, charts = (data for kind, data in stream if kind == "charts")
+        charts = read_last_state(whole, stream)["charts"]
     assert [*charts] == ["round", "wall_s", "bytes_all"]
     tips = [tip.text for tip in fromstring(f"<p>{charts['round']}</p>").iter("title")]
     assert f"{name}: 3.5 at 3" in tips
 
 
-def test_a_browser_may_ask_for_only_the_changes(tmp_path: Path) -> None:
+def test_a_browser_receives_only_the_changes(tmp_path: Path) -> None:
     with page(tmp_path) as (url, state):
-        stream = events(at(url, "events") + "?changes")
+        stream = events(at(url, "events"))
         next(stream)
         state.handle(TrainingStarted(FORECAST))
-        kinds = {"round", "event", "done"}
-        assert next(data for kind, data in stream if kind not in kinds)["phase"] == "training"
+        next(data for _, data in stream if data["now"].get("phase") == ["training"])
         state.handle(step("east", 3, 2))
-        news = next(data for kind, data in stream if kind not in kinds)
-        assert "phase" not in news and list(news["edges"]) == ["0"]
+        news = next(data for _, data in stream if "round" in data["now"])
+        assert "name" not in news and "phase" not in news["now"]
 
 
 def test_only_this_machine_may_ask_and_not_by_a_name_of_anothers(tmp_path: Path) -> None:
@@ -176,6 +174,8 @@ def test_controls_need_the_token_and_say_what_was_done(tmp_path: Path) -> None:
         assert post(f"{place}control?do=kill&node=east&{token}") == (200, "east: was killed\n")
         stream = events(at(url, "events"))
         _, whole = next(stream)
+        state.handle(finished())
+        assert post(f"{place}control?do=kill&node=east&{token}") == (409, "The run has ended.\n")
         state.close()
         list(stream)
     assert asked == ["east"] and whole["controls"] == ["kill"]

@@ -29,6 +29,7 @@ from hierfl.config import load_config
 from hierfl.records.metrics import Worst
 from hierfl.telemetry.progress import DevicesAttached, DeviceStates
 from tests.unit.cloud.views.events import CONFIG, FORECAST, evaluated, finished, here, step
+from tests.unit.cloud.views.page_client import patched
 
 
 def states(state: RunState) -> dict[str, str]:
@@ -53,7 +54,7 @@ def training(date: Callable[[], float] = lambda: 100.0) -> RunState:
 
 
 def whole(state: RunState) -> dict[str, Any]:
-    return content.build_full_state(state, state.lines, ())
+    return content.build_full_state(state)
 
 
 def texts(state: RunState) -> list[tuple[str, str]]:
@@ -138,15 +139,11 @@ def test_nodes_that_leave_after_the_end_are_not_missing() -> None:
     position = state.change_count
     state.handle(finished())
     state.handle(EdgePresence("east", False))
+    state.update(EdgeProgress("cloud", DeviceStates((("west", "late", 100.0, ""),))))
     state.close()
     changes = state.get_changes_since(position)
     assert changes is not None
-    assert [content.convert_change_to_message(change)[0] for change in changes] == [
-        "event",
-        "done",
-        "bye",
-    ]
-    assert whole(state)["summary"]["model_sha256"] == "ab" * 32
+    assert [line.text for line in changes] == [f"the run is done; model {'ab' * 6}"]
     assert set(states(state).values()) == {"done"}
     assert not any(event["bad"] for event in whole(state)["events"])
 
@@ -186,7 +183,7 @@ def test_buffered_changes_are_limited_and_a_slow_reader_notices() -> None:
     assert state.get_changes_since(state.change_count) == []
     recent = state.get_changes_since(state.change_count - 2)
     assert recent is not None
-    assert [line.text for _, line in recent] == [
+    assert [line.text for line in recent] == [
         f"line {MAX_BUFFERED_CHANGES - 1}",
         f"line {MAX_BUFFERED_CHANGES}",
     ]
@@ -234,18 +231,6 @@ def test_of_devices_that_may_leave_only_those_that_have_joined_are_shown() -> No
     ] == ["e-1"]
 
 
-def patched(old: Any, news: Any) -> Any:
-    """What page.js does with a difference."""
-    if not (isinstance(news, dict) and isinstance(old, dict | list)):
-        return news
-    for key, value in news.items():
-        if isinstance(old, list):
-            old[int(key)] = patched(old[int(key)], value)
-        else:
-            old[key] = patched(old.get(key), value)
-    return old
-
-
 def test_a_browser_that_gets_only_changes_has_the_same_state() -> None:
     state = RunState(CONFIG)
     shown = json.loads(json.dumps(content.build_current_values(state)))
@@ -271,3 +256,9 @@ def test_a_browser_that_gets_only_changes_has_the_same_state() -> None:
         assert shown == json.loads(now)
         largest = max(largest, len(changes))
     assert diff_states(shown, shown) == {} and largest < len(now)
+
+
+@pytest.mark.parametrize("before", [{"a": 1, "b": 2}, {"a": [1, 2, 3]}, {"a": []}, [], None])
+@pytest.mark.parametrize("after", [{"a": 1}, {"a": [1]}, {"a": [None, {}]}, {}, [[]], None])
+def test_a_difference_also_removes_keys_and_items(before: Any, after: Any) -> None:
+    assert patched(before, diff_states(before, after)) == after

@@ -10,9 +10,11 @@ from pathlib import Path
 import pytest
 
 from hierfl.cloud.views.background import MAX_QUEUED_EVENTS, BackgroundView
-from hierfl.cloud.views.base import Event, Listening, TrainingStarted, View
+from hierfl.cloud.views.base import EdgeProgress, Event, Listening, TrainingStarted, View
 from hierfl.cloud.views.relay import connect_event_sender, receive_events
-from tests.unit.cloud.views.events import FORECAST, evaluated, finished, here, step
+from hierfl.cloud.views.state import RunState
+from hierfl.telemetry.progress import DevicesAttached, DeviceStates
+from tests.unit.cloud.views.events import CONFIG, FORECAST, evaluated, finished, here, step
 
 EVENTS: list[Event] = [
     Listening("127.0.0.1:1"),
@@ -43,6 +45,20 @@ def test_events_of_successive_clouds_arrive_unchanged() -> None:
             link.close()
     assert kept.events == 2 * EVENTS
     assert not Path(address).exists()
+
+
+def test_the_launcher_has_the_clouds_state_and_its_views_see_no_more() -> None:
+    kept = Kept()
+    cloud = RunState(CONFIG, date=lambda: 1.0)
+    launcher = RunState(CONFIG, [kept], date=lambda: 1.0)
+    with receive_events(launcher) as address:
+        cloud.add_replica(connect_event_sender(address))
+        cloud.update(EdgeProgress("cloud", DevicesAttached(1, 2, ("west",))))
+        cloud.update(EdgeProgress("cloud", DeviceStates((("east", "late", 1.0, "1 round"),))))
+        cloud.handle(here("east"))
+        cloud.close()
+    assert [edge.state and edge.state.state for edge in launcher.edges] == ["late", "missing"]
+    assert kept.events == [here("east")]
 
 
 def test_the_folder_of_temporary_files_has_a_long_path(

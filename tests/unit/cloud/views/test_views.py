@@ -173,7 +173,7 @@ def test_plain_lines(clock: Clock) -> None:
         "What did it cost?",
         "  Training took 1:23 for 10 rounds (40 steps).",
         "  The payload was 6.24 MB, 27x less than the same messages in float32 (167 MB).",
-        "  faults: 2 reconnects, 1 restarts",
+        "  faults: 2 reconnects, 1 restart",
         "What next?",
         "  Apply it to new data: hierfl predict 'runs/one[red]' FILE",
         "  See charts and details: runs/one[red]/report.html",

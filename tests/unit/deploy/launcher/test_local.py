@@ -16,7 +16,12 @@ import pytest
 
 from hierfl.config import load_config
 from hierfl.deploy.launcher.local import build_node_command, run_local
-from hierfl.deploy.launcher.supervisor import EXIT_GRACE_S, ProcessSupervisor, compute_exit_grace_s
+from hierfl.deploy.launcher.supervisor import (
+    EXIT_GRACE_S,
+    ORPHAN_GRACE_S,
+    ProcessSupervisor,
+    compute_exit_grace_s,
+)
 from hierfl.errors import ConfigError
 from hierfl.process.manager import ProcessSpec, describe_exit_code, quote_log_lines
 from hierfl.process.ports import PortReservations
@@ -109,6 +114,32 @@ def test_the_status_of_a_failed_run_lists_the_killed_node(federation: Launch) ->
     lines = format_status(read_status(run.out))[-4:]
     assert [line.split()[1] for line in lines] == ["attached", "attached", "missing", "unknown"]
     assert lines[2].endswith("(ended with signal SIGKILL)")
+
+
+@pytest.mark.parametrize(
+    ("exits", "grace_s"),
+    [
+        ([("device", -9), ("cloud", 0)], EXIT_GRACE_S),
+        ([("edge", -9), ("cloud", 0)], ORPHAN_GRACE_S),
+        ([("cloud", 0), ("edge", -9)], ORPHAN_GRACE_S),
+        ([("cloud", -9)], ORPHAN_GRACE_S),
+    ],
+)
+@pytest.mark.parametrize("max_restarts", [0, 4])
+def test_a_kill_after_the_result_restarts_nothing_and_fails_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exits: list, grace_s: float, max_restarts: int
+) -> None:
+    monkeypatch.setattr("hierfl.deploy.launcher.supervisor.monotonic", lambda: 0.0)
+    commands = {role: ProcessSpec(role, role, [], tmp_path) for role in ("cloud", "edge", "device")}
+    processes = Mock(running=[Mock()])
+    ended = [Mock(command=commands[role], exit_code=code) for role, code in exits]
+    processes.wait_for_next_exit.side_effect = [*ended, None]
+    deaths = Mock()
+    ProcessSupervisor(
+        processes, max_restarts=max_restarts, report_death=deaths, is_over=lambda: True
+    ).run([*commands.values()])
+    assert processes.start.call_count == 3 and not deaths.called
+    processes.wait_for_next_exit.assert_called_with(grace_s)
 
 
 def test_services_stop_from_the_leaves_up(tmp_path: Path) -> None:

@@ -48,7 +48,7 @@ def test_the_table_says_what_saturates_first() -> None:
     lines = file.getvalue().splitlines()
     assert lines[0].startswith("1,000 devices on 2 edges, 8,000 parameters: 20 steps in 8.0 s")
     assert any(line.split()[:4] == ["saturates", "first", "71%", "one"] for line in lines)
-    assert any("votes lost" in line and "1 restarts" in line for line in lines)
+    assert any("votes lost" in line and "1 restart" in line for line in lines)
     assert lines[-1].endswith("ab" * 32)
     assert max(map(len, lines)) <= 100
 
