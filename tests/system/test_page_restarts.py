@@ -65,11 +65,6 @@ def test_a_tab_follows_runs_that_are_interrupted_fail_and_finish(tmp_path: Path)
             run.communicate(timeout=LIMIT_S)
         tab.wait_for("$('phase').innerText === 'done' && rows.length === 5")
 
-        options = make_options(edges, ENDLESS, "runtime=memory")
-        public = ["--published-at", "0.0.0.0:80"]  # so it needs a token
-        with started("run", *options, *page, *public, "--out", str(tmp_path / "3")):
-            tab.wait_for("$('notice-title').innerText === 'This tab needs the new address'")
-
 
 @pytest.mark.skipif(
     os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")),
@@ -79,7 +74,7 @@ def test_a_cloud_that_is_cut_off_and_killed_has_no_edges_and_the_end_is_final(
     tmp_path: Path,
 ) -> None:
     edges = "edges=[{name: east, devices: 1}, {name: west, devices: 1}]"
-    options = make_options(edges, "algorithm.rounds=150", "quorum.heartbeat=1", "restart=always")
+    options = make_options(edges, "algorithm.rounds=60", "quorum.heartbeat=1", "restart=always")
     options += ["--testbed", "netns", "--page", "--controls", "--out", str(tmp_path)]
     with chromium() as tab, started("run", *options) as run:
         tab.open(address(run), is_still=True)

@@ -132,6 +132,17 @@ def test_a_tab_of_the_former_run_shows_the_same_as_a_new_tab(
         assert sorted(tab.value(ALL_TEXT)) == kept
 
 
+def test_a_tab_of_a_finished_run_asks_for_the_address_with_another_token(
+    tab: Tab, endpoint: HttpEndpoint, tmp_path: Path
+) -> None:
+    controls = {"kill": lambda node: "was killed"}  # so each run has a token
+    with serve(endpoint, tmp_path / "1", tab, controls=controls) as state:
+        state.handle(RunFinished(replace(finished().summary, faults={"restarts": 1})))
+    with serve(endpoint, tmp_path / "2", controls=controls):
+        tab.wait_for("$('notice-title').innerText === 'This tab needs the new address'")
+        assert "survived" not in tab.text("#notice") and tab.value(DISABLED) == [True, True]
+
+
 def test_the_edges_of_a_killed_cloud_are_missing_as_in_the_status(
     tab: Tab, endpoint: HttpEndpoint, tmp_path: Path
 ) -> None:
