@@ -103,7 +103,7 @@ class TrainerLoader:
         config = self._config
         access = self._access
         with access.channels:
-            trainers, environment, has_screened_out = _make_trainers(
+            trainers, environment, has_screened_out, has_glitches = _make_trainers(
                 config, access.upstream, access.identities, self._load_own_data
             )
         for name, trainer in trainers.items():
@@ -112,7 +112,9 @@ class TrainerLoader:
             if config.repeat is not None and config.repeat.when is not None:
                 save_sample_count(self._state_folder, name, *self._sample_counts.pop(name))
         has_tokens = any(uses_token_targets(trainer.task) for trainer in trainers.values())
-        unset_settings = list_unset_settings(config, None, has_tokens, has_screened_out)
+        unset_settings = list_unset_settings(
+            config, None, has_tokens, has_screened_out, has_glitches
+        )
         environment = environment.with_model_options(unset_settings)
         for name, trainer in trainers.items():
             fingerprint = environment.with_model_options(trainer.model.options)
@@ -152,8 +154,10 @@ def _make_trainers(
     upstream: Mapping[str, ChildOptions],
     identities: Mapping[str, NodeIdentity | None],
     load_own_data: Callable[[str], NodeData],
-) -> tuple[dict[str, DeviceTrainer], EnvironmentFingerprint, bool]:
-    """Return each device's trainer, the fingerprint for all nodes, and `Data.has_screened_out`.
+) -> tuple[dict[str, DeviceTrainer], EnvironmentFingerprint, bool, bool]:
+    """Return each device's trainer, the fingerprint for all nodes, and two traits of their `Data`.
+
+    The traits are whether any device's data have `has_screened_out`, and `has_glitches`.
 
     A data set that the devices share is freed after it is partitioned. Devices
     with their own data enrol first. With `repeat`, devices whose data cannot be used are left out.
@@ -169,7 +173,7 @@ def _make_trainers(
             shared = adopt_classes(shared, classes, first)
         environment = build_environment_fingerprint(config, shared)
         trainers = make_shared_data_trainers(config, upstream, shared, first)
-        return trainers, environment, shared.data.has_screened_out
+        return trainers, environment, shared.data.has_screened_out, shared.data.has_glitches
 
     own_data: dict[str, NodeData] = {}
     with announce_loading(config, upstream):
@@ -195,4 +199,5 @@ def _make_trainers(
     if not trainers:
         raise NodeSkipsRun("no device of this process takes part in this run")
     has_screened_out = any(own_data[name].data.has_screened_out for name in trainers)
-    return trainers, build_environment_fingerprint(config), has_screened_out
+    has_glitches = any(own_data[name].data.has_glitches for name in trainers)
+    return trainers, build_environment_fingerprint(config), has_screened_out, has_glitches

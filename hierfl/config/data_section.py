@@ -549,6 +549,8 @@ class Data(ConfigSection):
             classes with `stride` or `class_from`.
         constant: with `exact`, a feature that varies only by rounding errors is scaled like any
             other; null: it counts as constant.
+        glitches: with `kept`, a few values that are far from all others in their column are learnt
+            as they are; null: they are `replaced` by the column's median.
         class_order: `loader` keeps the class numbers of your loader. `sorted` sorts its `labels`,
             leaves out those without samples, and matches data sets with different `classes` by
             number; null: `loader`.
@@ -572,6 +574,7 @@ class Data(ConfigSection):
     stride: Annotated[Int, Field(ge=1, le=2**31)] | None = None
     horizon: Annotated[Int, Field(ge=0, le=2**24)] | None = None
     constant: Literal["exact"] | None = None
+    glitches: Literal["replaced", "kept"] | None = None
     class_order: Literal["loader", "sorted"] | None = None
     token_targets: Literal["used", "ignored"] | None = None
 

@@ -45,9 +45,13 @@ READER_KEYS = (
 SCREENING_KEY = "data.dataset.csv.screening"
 """This key changes nothing in ordinary tables, so only a device with other tables needs it."""
 
+GLITCHES_KEY = "data.glitches"
+"""Likewise, only a device with glitches needs this key."""
+
 KEPT_KEYS = (
     *READER_KEYS,
     "data.constant",
+    GLITCHES_KEY,
     SCREENING_KEY,
     "data.token_targets",
     "start_matching",
@@ -122,12 +126,14 @@ def format_derived_options(config: Config) -> str:
 def format_set_options(config: Config, topology: Config) -> str:
     """Return the `--set` options that give `topology` the `KEPT_KEYS` of `config`, or "".
 
-    The `SCREENING_KEY` is left out: a device that needs it is told so by its parent.
+    `SCREENING_KEY` and `GLITCHES_KEY` are left out: a device that needs one is told by its parent.
     """
     return " ".join(
         f"--set {key}={getattr(*find_key_section(config, key))}"
         for key in sorted(KEPT_KEYS)
-        if key != SCREENING_KEY and is_key_unset(topology, key) and not is_key_unset(config, key)
+        if key not in (SCREENING_KEY, GLITCHES_KEY)
+        and is_key_unset(topology, key)
+        and not is_key_unset(config, key)
     )
 
 
@@ -147,6 +153,7 @@ def list_unset_settings(
     node: str | None = None,
     has_tokens: bool = False,
     has_screened_out: bool = False,
+    has_glitches: bool = False,
 ) -> dict[str, str]:
     """Return `UNSET_OPTION` for each of the `KEPT_KEYS` that a node computes with and leaves unset.
 
@@ -155,6 +162,7 @@ def list_unset_settings(
         node: the node's name; None: any device that is no board.
         has_tokens: whether the device's task is known to predict tokens.
         has_screened_out: see `Data.has_screened_out`.
+        has_glitches: see `Data.has_glitches`.
     """
     if config.app is not None or node in config.tree.children or node in list_boards(config.tree):
         return {}
@@ -162,6 +170,8 @@ def list_unset_settings(
     keys.remove("data.class_order")  # where it matters, the models' fingerprints differ
     if not has_screened_out:
         keys.remove(SCREENING_KEY)
+    if not has_glitches:
+        keys.remove(GLITCHES_KEY)
     if not has_tokens:
         keys.remove("data.token_targets")
     if not config.has_device_models:  # then a device continues no model of its own

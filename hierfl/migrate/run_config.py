@@ -213,10 +213,17 @@ def _migrate_to_format_9(tree: RawConfig) -> None:
     rename_former_keys(tree)
 
 
+def _migrate_to_format_10(tree: RawConfig) -> None:
+    """Keep the scaling of columns with glitches."""
+    if isinstance(data := tree.get("data"), dict):
+        data.setdefault("glitches", "kept")
+
+
 _STEPS: Mapping[int, Callable[[RawConfig], None]] = {
     3: _migrate_to_format_3,
     4: _migrate_to_format_4,
     9: _migrate_to_format_9,
+    10: _migrate_to_format_10,
 }
 """The step that changes a configuration in place, by the format that it leads to."""
 

@@ -67,15 +67,21 @@ def describe_mixed_time_steps(profile: DataProfile | None) -> list[str]:
     return [f"rows are {usual} apart in some series, but {other} in others: {RESAMPLING_REMEDY}"]
 
 
-def _iter_columns(config: Config, facts: Facts, rows: TensorSamples) -> Iterator[tuple[str, Array]]:
-    """Yield the name and the values [n] of each numeric input and target."""
-    inputs, *targets = rows.tensors
+def name_stored_inputs(facts: Facts, rows: TensorSamples) -> dict[int, str]:
+    """Return the name of each numeric input, by its position on the last axis of stored rows."""
+    inputs = rows.tensors[0]
     names = {} if inputs.is_complex() else name_numeric_inputs(facts)
     if isinstance(rows, TableSamples) and inputs.shape[-1] != len(facts.columns):
         # A table stores each categorical column as one column, not as one per word.
         places = [i for i, count in enumerate(rows.category_counts) if count is None]
         names = dict(zip(places, names.values(), strict=False))
-    for place, name in names.items():
+    return names
+
+
+def _iter_columns(config: Config, facts: Facts, rows: TensorSamples) -> Iterator[tuple[str, Array]]:
+    """Yield the name and the values [n] of each numeric input and target."""
+    inputs, *targets = rows.tensors
+    for place, name in name_stored_inputs(facts, rows).items():
         yield name, inputs[..., place].numpy().ravel()
     for place, name in name_numeric_targets(config, facts).items():
         yield name, targets[0].reshape(len(inputs), -1)[:, place].numpy()

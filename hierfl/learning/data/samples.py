@@ -136,6 +136,9 @@ class TensorSamples(SampleSet):
         DataError: if there is no tensor, or if the tensors have different numbers of samples.
     """
 
+    unrepaired: TensorSamples | None = None
+    """The same samples with their glitches; None if no value has been replaced."""
+
     def __init__(self, tree: Batch) -> None:
         leaves, self._spec = pytree.tree_flatten(
             convert_mappings_to_dicts(tree), is_leaf=_is_number_list
@@ -165,7 +168,9 @@ class TensorSamples(SampleSet):
     @override
     def take_subset(self, indices: torch.Tensor) -> TensorSamples:
         """Return a copy of a subset, so that the memory of the other samples can be freed."""
-        return TensorSamples(self.get_batch(indices))
+        subset = TensorSamples(self.get_batch(indices))
+        subset.unrepaired = self.unrepaired and self.unrepaired.take_subset(indices)
+        return subset
 
 
 def copy_batch(batch: Batch) -> Batch:
@@ -224,6 +229,7 @@ class TableSamples(TensorSamples):
         inputs, *targets = (tensor[indices] for tensor in self.tensors)
         subset = TableSamples(inputs, targets[0] if targets else None, self.category_counts)
         subset.is_made_up = None if self.is_made_up is None else self.is_made_up[indices]
+        subset.unrepaired = self.unrepaired and self.unrepaired.take_subset(indices)
         return subset
 
     @override

@@ -68,6 +68,7 @@ class Data:
         origins: the file, series and time of each training row, from the reader `csv`.
         notes: what a built-in reader has left out or could not check.
         has_screened_out: whether the reader `csv` has left out a total or a fault code.
+        has_glitches: whether hierfl has replaced values that are far from all others.
         allows_nan: whether an input can be NaN, as with `missing: mean` of the reader `csv`.
         keys: for samples that are mappings, the keys of the input and the target; None: they have
             usual names, such as `image` and `label`.
@@ -89,6 +90,7 @@ class Data:
     origins: RowOrigins | None = None
     notes: Sequence[DataNote] = ()
     has_screened_out: bool = False
+    has_glitches: bool = False
     allows_nan: bool = False
     keys: Sequence[str] | None = None
     test_batch_size: int | None = None

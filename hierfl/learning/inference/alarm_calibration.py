@@ -12,6 +12,7 @@ from torch import nn
 
 from hierfl.datastats.wild_values import find_wild_samples
 from hierfl.errors import ConfigError
+from hierfl.learning.data.glitch_repair import restore_glitches
 from hierfl.learning.data.samples import Batch, SampleSet
 from hierfl.learning.inference.alarms import choose_threshold, count_needed_samples
 from hierfl.learning.inference.anomaly_scorer import AnomalyScorer
@@ -142,7 +143,9 @@ def calibrate_alarms(
         return AlarmCalibration()
     with enter_evaluation(task, model, "scores"):
         if task.facts.columns and task.facts.shape:
-            parts = _drop_wild_samples([*trained, *held_out], math.prod(task.facts.shape))
+            # A median can break a relation between columns, so such a sample must be dropped too.
+            parts = [restore_glitches(part) for part in (*trained, *held_out)]
+            parts = _drop_wild_samples(parts, math.prod(task.facts.shape))
             trained, held_out = parts[: len(trained)], parts[len(trained) :]
         scorer = _fit_scorer(task, model, trained)
         calibrator = LogCalibrator(task, model, false_alarms)

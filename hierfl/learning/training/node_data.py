@@ -38,6 +38,7 @@ from hierfl.learning.data.constant_features import (
 from hierfl.learning.data.dataset_classes import add_numbering, match_dataset_classes
 from hierfl.learning.data.datasets import choose_loader_batch_size
 from hierfl.learning.data.fingerprints import hash_samples
+from hierfl.learning.data.glitch_repair import Glitches, describe_glitches, find_glitches
 from hierfl.learning.data.identities import Hashes, is_augmented
 from hierfl.learning.data.image_tensors import is_channels_last
 from hierfl.learning.data.loader_results import convert_loader_results
@@ -90,7 +91,13 @@ from hierfl.learning.training.target_kinds import (
     find_needed_dtype,
     summarize_samples,
 )
-from hierfl.learning.training.tasks import Task, choose_sample_form, has_own_method, make_task
+from hierfl.learning.training.tasks import (
+    Reconstruction,
+    Task,
+    choose_sample_form,
+    has_own_method,
+    make_task,
+)
 from hierfl.learning.training.validation_split import (
     SplitSampleIdentities,
     identify_unsplit_samples,
@@ -675,47 +682,75 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
         )
     if train is None or not len(train) or (test is not None and not len(test)):
         raise DataError("there are no samples")
-    moments = _needs_input_moments(config, data, train)
-    splits = [train] if test is None else [train, test]
-    (facts, *other_facts), target_warnings = summarize_samples(task, data, splits, moments)
-    data = replace(data, remarks=(*data.remarks, *target_warnings))
-    facts, constant_warnings = remove_rounding_variance(config, facts, train)
-    data = replace(
-        data, remarks=(*data.remarks, *constant_warnings, *describe_missing_past(config, facts))
-    )
-    if test is not None:
-        test_facts = adopt_soft_targets(task, facts, other_facts[0].without_samples())
-        if difference := facts.difference(test_facts, "train", "test"):
-            raise DataError(difference, TRAIN_TEST_PAIR_HINT)
-        # The test split adds the classes and columns that only it has, but no sample counts.
-        facts = merge_facts({"a": facts, "b": test_facts})
+    is_own_cloud = config.data.is_own and node.role == "cloud"
+    facts, glitches, data, test = _summarize_splits(config, task, data, train, is_own_cloud)
+    repaired = glitches.repair(train)
     if data.standard is not None and config.data.standardize is None:
         facts = replace(facts, inputs=data.standard.moments(len(train)))
-    profile = measure_profile(config, facts, train)
+    profile = measure_profile(config, facts, repaired)
     data = replace(data, remarks=(*data.remarks, *describe_mixed_time_steps(profile)))
     facts = replace(facts, profile=restrict_profile(config, profile, facts))
     digest = hash_samples(train) if config.data.is_own else b""
-    if config.data.is_own and node.role == "cloud":
-        return NodeData(task, None, test or train, facts.without_samples(), data, digest)
+    if is_own_cloud:
+        return NodeData(task, None, test or repaired, facts.without_samples(), data, digest)
     sides = None
     groups = None
     if config.data.validation:
+        # A sample is known by the values in its file, so the split precedes the repair.
         split = split_node_samples(config, node, source, train, facts)
-        train = split.train
+        repaired = glitches.repair(split.train)
         test = split.held_out
         if test is not None:
             test.group_kind = split.kind
+            test = glitches.repair(test)
         sides = split.sides
         groups = split.groups
         data = replace(data, remarks=(*data.remarks, *split.warnings))
     elif config.data.is_own or node.role == "cloud":
         sides = identify_unsplit_samples(config, source, train)
+    train = repaired
     counts = count_samples_per_class(data, train, facts.labels) if config.loss.balance else ()
     facts = replace(facts, examples=len(train), counts=counts)
     loaded = NodeData(task, train, test, facts, data, digest, sides=sides, held_out_groups=groups)
     if config.repeat is None or config.repeat.when is None:
         return loaded
     return replace(loaded, sample_hashes=hash_timed_samples(config, source))
+
+
+def _summarize_splits(
+    config: Config, task: Task, data: Data, train: SampleSet, only_evaluates: bool
+) -> tuple[Facts, Glitches, Data, SampleSet | None]:
+    """Return the facts without glitches, those of `train`, data with remarks, and the test set.
+
+    The glitches of the test set are repaired already.
+    """
+    test = data.test
+    moments = _needs_input_moments(config, data, train)
+    splits = [train] if test is None else [train, test]
+    (facts, *other_facts), target_warnings = summarize_samples(task, data, splits, moments)
+    # A test set for alarms has far values on purpose.
+    repairs_test = not isinstance(task, Reconstruction) and facts.target_shape is not None
+    glitches = test_glitches = Glitches()
+    if repairs_test or not only_evaluates:
+        glitches = find_glitches(config, facts, train)
+    if glitches.bulks:
+        train = glitches.repair(train)
+        (facts,), _ = summarize_samples(task, data, [train], moments)
+    facts, constant_warnings = remove_rounding_variance(config, facts, train)
+    remarks = (*data.remarks, *target_warnings, *constant_warnings)
+    remarks += (*describe_missing_past(config, facts),)
+    if test is not None:
+        test_facts = adopt_soft_targets(task, facts, other_facts[0].without_samples())
+        if difference := facts.difference(test_facts, "train", "test"):
+            raise DataError(difference, TRAIN_TEST_PAIR_HINT)
+        if repairs_test:
+            test_glitches = find_glitches(config, other_facts[0], test).keep_unknown(test, train)
+            test = test_glitches.repair(test)
+        # The test split adds the classes and columns that only it has, but no sample counts.
+        facts = merge_facts({"a": facts, "b": test_facts})
+    warnings = describe_glitches(glitches, test_glitches)
+    data = replace(data, remarks=(*remarks, *warnings), has_glitches=bool(warnings))
+    return facts, glitches, data, test
 
 
 def convert_to_samples(config: Config, data: Data, model_facts: Facts | None = None) -> Data:

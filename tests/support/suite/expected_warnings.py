@@ -14,6 +14,7 @@ from hierfl.errors import ResultWarning
 ABSENT_NODES = r"absent. \S+ in \d+ of \d+ rounds"
 CONSTANT_COLUMN = "has only one value"
 DIFFERENT_UNITS = "If the units differ"
+GLITCHES = "are far from all others"
 LACKING_CLASSES = "most devices of .* lack (some of )?the class"
 NO_BETTER_THAN_BASELINE = "model's .* is no better than"
 NO_TIME_COLUMN = "no column is recognized as the time"

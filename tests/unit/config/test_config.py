@@ -57,6 +57,7 @@ def test_the_defaults() -> None:
           validation: 0.0
           standardize: null
           constant: null
+          glitches: null
           token_targets: null
           class_order: null
           transforms: []

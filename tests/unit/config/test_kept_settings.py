@@ -53,6 +53,8 @@ def test_a_device_is_told_all_that_the_migration_adds(tmp_path: Path, number: in
     assert bool(options) == (number < 4)
     if number < 9:  # a device with ordinary tables is not told this key, but the cloud keeps it
         options.append("data.dataset.csv.screening=none")
+    if number < 10:
+        options.append("data.glitches=kept")
     device = load_config(tmp_path / "tree.yaml", options)
     assert device.to_yaml() == config.to_yaml() == load_config(tmp_path / "config.yaml").to_yaml()
     assert not list_missing_options(cloud, device, "east-0")

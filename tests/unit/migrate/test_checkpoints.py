@@ -98,6 +98,8 @@ def test_what_0_12_0_stores_of_a_topology_means_that_topology(
         if config.app is None:  # an app's run stores replies, and no checkpoints
             header = migrate_checkpoint_header({"config": values}, stored_format=3)
             assert header["config"] == collect_run_values(config), settings
-        if config.data.dataset.csv is not None:  # a stored run keeps the rows of its tables
-            config = load_config(None, [*kept, "data.dataset.csv.screening=none"])
+            kept.append("data.glitches=kept")  # a stored run keeps its scaling
+        if config.data.dataset.csv is not None:  # and the rows of its tables
+            kept.append("data.dataset.csv.screening=none")
+        config = load_config(None, kept)
         assert read_config(run_config) == config == read_config(deployed_topology), settings

@@ -47,8 +47,8 @@ CONVERTED_CSV_KEYS = """
 KEYS_OF_DESCRIBED_CONFLICTS = "algorithm.name data.partition data.horizon downlink uplink"
 """Rows of the boards' conflicts check these keys, but describe them in words."""
 
-KEYS_WITHOUT_EFFECT = "data.class_order data.token_targets data.constant"
-"""A board has no loader, and its float32 cannot tell a constant from rounding errors."""
+KEYS_WITHOUT_EFFECT = "data.class_order data.token_targets data.constant data.glitches"
+"""A board has no loader, cannot tell a constant from rounding errors, and sorts no column."""
 
 
 @pytest.fixture

@@ -1,0 +1,175 @@
+"""A glitch changes neither the scaling nor the model, and correct far values stay as they are."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from sklearn.linear_model import LinearRegression
+from sklearn.preprocessing import StandardScaler
+
+from hierfl import load_model, run
+from hierfl.config import make_config
+from hierfl.datastats.glitches import find_bulk
+from hierfl.learning.data.glitch_repair import restore_glitches
+from hierfl.learning.training.node_data import load_all_node_data, load_node_data
+from tests.support.suite.expected_warnings import GLITCHES, UNUSUAL_PRIVATE_DATA, allow_warnings
+
+pytestmark = allow_warnings(GLITCHES, UNUSUAL_PRIVATE_DATA, "if this is a missing value")
+
+ROWS = 600
+
+CORRECT_COLUMNS = {
+    "normal": lambda rng, n: rng.normal(7, 1, n),
+    "incomes": lambda rng, n: rng.lognormal(10, 1, n),
+    "wealth": lambda rng, n: rng.pareto(1.5, n),
+    "returns": lambda rng, n: rng.standard_t(3, n),
+    "rain": lambda rng, n: (rng.gamma(0.6, 8, n) * (rng.random(n) < 0.1)).round(1),
+    "counts": lambda rng, n: rng.negative_binomial(0.3, 0.1, n),
+    "flag": lambda rng, n: 500.0 * (rng.random(n) < 0.01),
+    "rare events": lambda rng, n: rng.choice([0, 1, 500], n, p=[0.95, 0.04, 0.01]),
+    "standby": lambda rng, n: rng.normal(2, 0.1, n) + 2000 * (np.arange(n) % 3 == 0),
+}
+
+
+def draw_table(seed, rows=ROWS):
+    """Return current, hours and load, [rows, 3]."""
+    rng = np.random.default_rng(seed)
+    current, hours = rng.normal(7, 1, rows), rng.normal(5, 1, rows)
+    return np.c_[current, hours, 3 * current + hours + rng.normal(0, 0.1, rows)]
+
+
+def write_tables(folder, tables, file="log.csv"):
+    for name, table in zip("abc", tables, strict=False):
+        Path(folder, name).mkdir(exist_ok=True)
+        path = Path(folder, name, file)
+        np.savetxt(path, table, "%.6g", ",", header="current,hours,load", comments="")
+
+
+def make_topology(folder, data=(), **keys):
+    return {
+        "task": "regression",
+        "model": "linear",
+        "runtime": "memory",
+        "data": {
+            "root": f"{folder}/{{name}}",
+            "dataset": {"csv": {"target": "load", "series": []}},
+            "partition": {"kind": "own"},
+            "validation": 0.2,
+            **dict(data),
+        },
+        "algorithm": {"rounds": 10},
+        "edges": [{"name": "e", "devices": ["a", "b", "c"]}],
+    } | keys
+
+
+@pytest.mark.parametrize("kind", CORRECT_COLUMNS)
+@pytest.mark.parametrize("rows", [12, 100, 3000])
+def test_correct_columns_have_no_glitches(kind, rows):
+    rng = np.random.default_rng(0)
+    columns = (CORRECT_COLUMNS[kind](rng, rows) for _ in range(100))
+    assert sum(find_bulk(column, np.zeros((rows, 0))) is not None for column in columns) <= 1
+
+
+@pytest.mark.parametrize("kind", ["normal", "incomes", "returns", "rain", "counts"])
+@pytest.mark.parametrize("glitches", [[1e9], [-1e30], [1e9, -1e12, 1e30], [2.0**32] * 25])
+def test_exactly_the_glitches_are_found(kind, glitches):
+    rng = np.random.default_rng(0)
+    column = np.r_[glitches, np.nan, CORRECT_COLUMNS[kind](rng, ROWS)]
+    bulk = find_bulk(column, rng.normal(size=(len(column), 3)))
+    assert np.flatnonzero(bulk.find_outside(column)).tolist() == [*range(len(glitches))]
+
+
+@pytest.mark.parametrize(("rows", "glitch"), [(6, 2**20), (30, 700), (ROWS, 70), (ROWS, -70)])
+def test_the_more_rows_the_nearer_a_glitch_can_be(rows, glitch):
+    column = draw_table(0, rows)[:, 0]
+    assert find_bulk(np.r_[column, glitch], np.zeros((rows + 1, 0))).high == column.max()
+    assert find_bulk(np.r_[column, 17], np.zeros((rows + 1, 0))) is None
+
+
+def test_far_values_that_show_in_another_column_are_events():
+    rng = np.random.default_rng(0)
+    is_event = np.arange(ROWS) % 50 == 0
+    noise = rng.normal(1, 0.1, ROWS)
+    column = noise + is_event * rng.uniform(400, 600, ROWS)
+    frequent_class = is_event | (rng.random(ROWS) < 0.3)
+    for witness in (is_event, frequent_class, 3 * column):
+        assert find_bulk(column, witness[:, None]) is None
+    for witness in (rng.random(ROWS) < 0.5, rng.normal(size=ROWS), column):
+        assert find_bulk(column, witness[:, None]).high == noise[~is_event].max()
+    with_glitch = np.r_[column[:-1], 2.0**20]
+    assert find_bulk(with_glitch, is_event[:, None]).high == column.max()
+
+
+@pytest.mark.parametrize(
+    ("data", "keys"),
+    [({}, {}), ({}, {"privacy": {"kind": "secure-sum"}}), ({"window": 4}, {})],
+    ids=["plain", "secure sums", "forecast"],
+)
+def test_the_scaling_is_that_of_the_clean_table(tmp_path, data, keys):
+    tables = [draw_table(0), draw_table(1), draw_table(2, 40)]
+    clean = StandardScaler().fit(np.vstack(tables))
+    tables[0][[50, 200, 300], 0] = 2**20, -1e30, 5e4
+    tables[1][[100, 400]] = 3e6, 4e7, -5e8  # garbled rows
+    tables[2][20, 2] = 1e9
+    write_tables(tmp_path, tables)
+    nodes, facts = load_all_node_data(make_config(make_topology(tmp_path, data, **keys)))
+    assert facts.mean[:2] == pytest.approx(clean.mean_[:2], rel=0.02)
+    assert facts.deviation[:2] == pytest.approx(clean.scale_[:2], rel=0.02)
+    assert facts.targets.deviation() == pytest.approx(clean.scale_[2:], rel=0.02)
+    for name in "abc":
+        for samples in (nodes[name].train, nodes[name].test):
+            assert all(part.abs().max() < 50 for part in samples.get_batch(slice(None)))
+
+
+def test_the_split_and_the_alarms_know_the_values_in_the_file(tmp_path):
+    table = draw_table(0)
+    table[::60, 0] = 2**20
+    write_tables(tmp_path, [table])
+    topology = make_topology(tmp_path)
+    repaired = load_node_data(make_config(topology), "a")
+    assert [remark.code for remark in repaired.remarks].count("glitches") == 1
+    # A run of an earlier release keeps its scaling.
+    kept = load_node_data(make_config({"format": 9, "release": "0.13.0"} | topology), "a")
+    assert kept.facts.deviation[0] == pytest.approx(table[:, 0].std(), rel=1e-4)
+    some = torch.arange(0, len(kept.train), 2)
+    pairs = (
+        (repaired.test, kept.test),
+        (repaired.train.take_subset(some), kept.train.take_subset(some)),
+    )
+    for samples, expected in pairs:
+        inputs = restore_glitches(samples).get_batch(slice(None))[0]
+        assert inputs.equal(expected.get_batch(slice(None))[0])
+
+
+@pytest.mark.parametrize(("task", "highest"), [("regression", 11), ("reconstruction", 2**20)])
+def test_a_test_set_keeps_its_far_values_only_for_alarms(tmp_path, task, highest):
+    test = draw_table(1, 100)
+    test[7, 0] = 2**20
+    write_tables(tmp_path, [draw_table(0)])
+    write_tables(tmp_path, [test], "test.csv")
+    csv = {"files": "log.csv", "test": "test.csv"}
+    if task == "regression":
+        csv["target"] = "load"
+    data = {"dataset": {"csv": csv}, "validation": 0}
+    batch = load_node_data(make_config(make_topology(tmp_path, data, task=task)), "a").test
+    batch = batch.get_batch(slice(None))
+    inputs = batch[0] if task == "regression" else batch
+    assert inputs[:, 0].max() == pytest.approx(highest, rel=0.2)
+
+
+@pytest.mark.medium
+def test_the_model_is_that_of_the_clean_table_and_extrapolates(tmp_path):
+    tables = [draw_table(seed) for seed in range(3)]
+    clean = np.vstack(tables)
+    truth = LinearRegression().fit(clean[:, :2], clean[:, 2])
+    tables[0][::100, 0] = 2**20
+    tables[1][5::100, 2] = -1e30
+    write_tables(tmp_path, tables)
+    result = run(make_topology(tmp_path), out=tmp_path / "run")
+    assert result.metrics[-1]["r2"] > 0.98
+    rows = np.array([[7, 5], [5, 7], [9.5, 3], [100, 5]], np.float32)
+    predictions = load_model(tmp_path / "run").predict(rows)
+    assert predictions == pytest.approx(truth.predict(rows), rel=0.03)
