@@ -173,3 +173,23 @@ def test_the_model_is_that_of_the_clean_table_and_extrapolates(tmp_path):
     rows = np.array([[7, 5], [5, 7], [9.5, 3], [100, 5]], np.float32)
     predictions = load_model(tmp_path / "run").predict(rows)
     assert predictions == pytest.approx(truth.predict(rows), rel=0.03)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("data", "keys", "tolerance"),
+    [
+        ({"standardize": "device"}, {}, 0.5),
+        ({}, {"privacy": {"kind": "secure-sum"}}, 0.2),
+    ],
+    ids=["device", "secure sums"],
+)
+def test_other_features_learn_the_clean_table_too(tmp_path, data, keys, tolerance):
+    tables = [draw_table(seed) for seed in range(3)]
+    tables[0][100, 0] = 1e30
+    write_tables(tmp_path, tables)
+    run(make_topology(tmp_path, data, **keys), out=tmp_path / "run")
+    rows = draw_table(9).astype(np.float32)
+    name = {"name": "a"} if data else {}
+    predictions = load_model(tmp_path / "run", **name).predict(rows[:, :2])
+    assert np.abs(predictions - rows[:, 2]).mean() < tolerance
