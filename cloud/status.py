@@ -66,6 +66,7 @@ class StatusFileWriter(PeriodicThread):
         super().__exit__(*error)
         summary = self._state.summary
         worse = summary and summary.worse_than_former
+        self._written_status = {}  # the last payload must be written, even without another change
         self._write_file()
         self._notifier.report_changes(*([describe_worse_model(worse)] if worse else []))
         if self._is_paused:
