@@ -18,6 +18,12 @@ def test_a_run_whose_own_metric_has_no_value_keeps_its_last_model(tmp_path, task
     assert model(result) == model(run(tmp_path / "plain", *sets))
 
 
+def test_a_division_by_zero_is_shown_with_its_line(tmp_path, caplog):
+    run(tmp_path, f"task={MODULE}:Faulty")
+    assert "`compute` has divided by zero" in caplog.text
+    assert '"share": 1 / len([])' in caplog.text
+
+
 def test_equal_targets_have_errors_but_no_r2(tmp_path):
     data = f"data.dataset={MODULE}:load_equal_targets"
     result = run(tmp_path, "task=regression", data, DECIDING.format("r2"))

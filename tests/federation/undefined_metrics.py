@@ -27,3 +27,8 @@ class Infinite(hierfl.Classification):
 class Dividing(hierfl.Classification):
     def compute(self, sums):
         return super().compute(sums) | {"own": float(sums["examples"]) / 0}
+
+
+class Faulty(hierfl.Classification):
+    def compute(self, sums):
+        return super().compute(sums) | {"share": 1 / len([])}

@@ -14,6 +14,7 @@ import torch
 from hierfl.config import Config
 from hierfl.config.sections import Evaluate
 from hierfl.errors import ConfigError
+from hierfl.findings import Finding
 from hierfl.learning.data.samples import Batch, SampleSet, copy_batch
 from hierfl.learning.models.builder import use_eval_mode
 from hierfl.learning.models.flat_model import FlatModel
@@ -572,11 +573,15 @@ def compute_metrics(task: Task, sums: MetricSums) -> dict[str, float]:
 
 def _call_compute(task: Task, sums: MetricSums) -> dict[str, float]:
     """Return `task.compute`; only the loss is defined if it divides a plain number by zero."""
-    loss = float(sums["loss"] / sums["examples"]) if "loss" in sums else nan
     try:
         return task.compute(sums)
-    except ZeroDivisionError:  # such as a recall on a device that lacks the class
-        warn_once(log.info, "`compute` has divided by zero, so its metrics are undefined")
+    except ZeroDivisionError as error:  # such as a recall on a device that lacks the class
+        problem = "`compute` has divided by zero, so only the loss has a value for these samples"
+        remedy = "Return NaN for the metric that is undefined, to keep the others"
+        if location := locate_user_error(error):
+            remedy += f":\n{location}"
+        warn_once(log.warning, Finding("undefined-metrics", problem, remedy))
+        loss = float(sums["loss"] / sums["examples"]) if "loss" in sums else nan
         return {task.config.evaluate.metric: nan, "loss": loss}
 
 
