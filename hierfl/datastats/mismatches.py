@@ -47,10 +47,12 @@ _TEMPERATURE_SCALES = {"Celsius": (1.0, 0.0), "Fahrenheit": (1.8, 32.0), "Kelvin
 """The factor and the offset from degrees Celsius."""
 
 _TEMPERATURE_NAME_PATTERN = re.compile(
-    r"temp[eé]r[aä]tu|temp([cfk]|min|max|avg|mean|in|out)?\b|\bt(mp|min|max|avg|mean)\b|\bt 2 m\b"
-    r"|thermo(meter|couple|stat)|dew ?p(oin)?t|taupunkt|heat ?index|wind ?chill|температур|[温溫]"
+    r"temp[eé]r[aä]tu|temp([cfk]|min|max|avg|mean|in|out|high|low|sensor)?\b"
+    r"|\bt(mp|min|max|avg|mean|air|amb|soil|dew)\b|\bt (2 m|air|amb|soil|dew)\b"
+    r"|thermo(meter|couple|stat)|dew ?p(oin)?t|\bdewp\b|taupunkt|heat ?index|wind ?chill"
+    r"|температур|[温溫]"
     r"|celsius|centigrade|fahrenheit|kelvin|(°|º|\bdeg(rees?)?) ?[cfk]\b|[℃℉]|[(\[][cfk][)\]]"
-    r"|^(?-i:T)\b",
+    r"|^(?-i:T(out)?)\b",
     re.IGNORECASE,
 )
 

@@ -8,7 +8,7 @@ texts are indexed like categories, and `data.encoder` turns them into features.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from decimal import Decimal
@@ -37,7 +37,13 @@ from hierfl.tables.cells import (
     parse_class_label,
     parse_number,
 )
-from hierfl.tables.fault_codes import MISSING_CODES, find_missing_codes
+from hierfl.tables.fault_codes import (
+    MISSING_CODES,
+    find_missing_codes,
+    format_cell,
+    list_missing_numbers,
+    list_missing_texts,
+)
 
 log = logging.getLogger(__name__)
 
@@ -218,22 +224,31 @@ class TableColumns:
         others = TableColumns([self.names[place] for place in other_positions], words)
         return others, rows[:, other_positions] if texts else rows, texts
 
-    def encode_rows(self, cells: Sequence[Any]) -> Array:
+    def encode_rows(self, cells: Sequence[Any], settings: Csv | None = None) -> Array:
         """Return the rows of a table in memory, float64 [n, f], from the cells of each column.
+
+        With the `settings` of a model's reader, its `missing_values` are missing, as in a file.
 
         Raises:
             DataError: if a cell is no number, or the columns differ in their lengths.
         """
+        texts = {*list_missing_texts(settings)} if settings else set()
+        listed = list_missing_numbers(settings) if settings else []
+        words = {text for text in texts if parse_number(text) not in listed}
         columns = [
-            self.encoders[place].encode_cells(cells[place])
+            self.encoders[place].encode_cells(_blank_cells(column, texts))
             if place in self.encoders
-            else _parse_numeric_column(name, column)
+            else _parse_numeric_column(name, column, words, [*listed, *MISSING_CODES])
             for place, (name, column) in enumerate(zip(self.names, cells, strict=True))
         ]
         if len({column.shape for column in columns}) > 1:
             raise DataError("the columns must have equally many rows")
         rows = np.stack(columns, 1)
-        self.report_codes("the data", self.blank_missing_codes(rows))
+        is_listed = np.isin(rows, listed)
+        is_listed[:, [*self.encoders]] = False
+        codes = np.where(is_listed, rows, 0)
+        rows[is_listed] = np.nan
+        self.report_codes("the data", codes + self.blank_missing_codes(rows))
         return rows
 
     def sort_categories(self, tables: Sequence[Array]) -> dict[str, tuple[str, ...]]:
@@ -327,11 +342,25 @@ def convert_durations(cells: Any) -> Any:
     return cells
 
 
-def _parse_numeric_column(name: str, cells: Sequence[Any]) -> Array:
-    """Return the numbers in a column, float64 [n]."""
+def _blank_cells(cells: Sequence[Any], texts: Set[str]) -> Sequence[Any]:
+    """Return a column with None for the cells that a file would have as one of the `texts`."""
+    if not texts:
+        return cells
+    return [None if format_cell(cell).strip() in texts else cell for cell in cells]
+
+
+def _parse_numeric_column(
+    name: str, cells: Sequence[Any], missing_words: Set[str], codes: Sequence[float]
+) -> Array:
+    """Return the numbers in a column, float64 [n], with `codes` such as -999.9 exact."""
     values = np.asarray(cells)
     if values.dtype.kind in "biuf":
-        return values.astype(np.float64)
+        numbers = values.astype(np.float64)
+        if values.dtype == np.float32:
+            for code in codes:
+                numbers[values == np.float32(code)] = code
+        return numbers
+    cells = _blank_cells(cells, missing_words)
     parsed: list[Any] = []
     for cell in cells:
         if is_missing_value(cell):

@@ -32,7 +32,6 @@ from hierfl.limits import MAX_COLUMNS, report_memory_error
 from hierfl.numerics.buffers import Array
 from hierfl.quoting import escape_unprintable
 from hierfl.tables.cells import (
-    NA_WORDS,
     OTHER_DECIMAL_SIGN,
     are_numbers,
     has_accounting_sign,
@@ -58,6 +57,7 @@ from hierfl.tables.dialect import (
     is_data_cell,
     parse_records,
 )
+from hierfl.tables.fault_codes import list_missing_numbers, list_missing_texts
 from hierfl.tables.lines import LineReader
 from hierfl.tables.table_source import TableSource, TextSource, UnreadableTableError
 from hierfl.tables.torn_lines import TornLineFinder
@@ -210,16 +210,8 @@ class CsvFile:
         self.names = rename_columns(dialect.names, settings)
         self.index = ColumnIndex(self.names)
         self.repeated = {name for name, count in Counter(self.names).items() if count > 1}
-        missing_texts = [
-            marker if isinstance(marker, str) else f"{marker:.15g}"
-            for marker in settings.missing_values or ()
-        ]
-        self._missing_texts = dict.fromkeys(
-            [*missing_texts, *(NA_WORDS if settings.na == "missing" else ())], ""
-        )
-        self._missing_numbers = [
-            value for text in missing_texts if (value := parse_number(text)) is not None
-        ]
+        self._missing_texts = dict.fromkeys(list_missing_texts(settings), "")
+        self._missing_numbers = list_missing_numbers(settings)
         self._header_signature = dialect.get_header_signature(lines)
         self._widths = len(self.names), dialect.width
         above = (

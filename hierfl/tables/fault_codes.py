@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from hierfl.config.data_section import Csv
 from hierfl.datastats.wild_values import MIN_DENSE_VALUES, split_off_isolated_values
 from hierfl.numerics.buffers import Array
+from hierfl.tables.cells import NA_WORDS, parse_number
 
 MISSING_CODES = (-999, -999.25, -999.9, -999.99, -9999, -9999.9, -9999.99, -99999, -999999)
 """The numbers that are missing values in a column without comparable negative numbers."""
@@ -17,7 +19,24 @@ DOUBTFUL_CODES = (*MISSING_CODES, *_NINES, *_REGISTER_LIMITS)
 """The numbers that hierfl asks about if they are far from the rest of their column."""
 
 REPEATED_CODE_GAPS = 20
-"""A code that repeats is far from the readings at so many times the widest gap between them."""
+"""A code that repeats is far from the readings at so many times the widest gap on its side."""
+
+
+def list_missing_texts(settings: Csv) -> list[str]:
+    """Return the cells that the keys `missing_values` and `na` make missing values."""
+    texts = [*map(format_cell, settings.missing_values or ())]
+    return [*texts, *(NA_WORDS if settings.na == "missing" else ())]
+
+
+def list_missing_numbers(settings: Csv) -> list[float]:
+    """Return the numbers among the `missing_values`."""
+    numbers = (parse_number(format_cell(marker)) for marker in settings.missing_values or ())
+    return [number for number in numbers if number is not None]
+
+
+def format_cell(cell: object) -> str:
+    """Return a cell as a file has it, such as "-127" for -127.0."""
+    return f"{cell:.15g}" if isinstance(cell, float | np.floating) else str(cell)
 
 
 def find_missing_codes(column: Array, lowest_reading: float) -> Array:
@@ -64,7 +83,9 @@ def find_doubtful_code(column: Array) -> float | None:
             continue  # the column has readings of this size
         is_far = code in isolated
         if count > 1 and len(readings) >= MIN_DENSE_VALUES:
-            is_far |= abs(readings - code).min() > REPEATED_CODE_GAPS * np.diff(readings).max()
+            # The gaps of a long tail at the other end, as of rainfall, say nothing about the code.
+            near = np.sort(readings[abs(readings - code).argsort()[: len(readings) // 2]])
+            is_far |= abs(near - code).min() > REPEATED_CODE_GAPS * np.diff(near).max()
         if is_far:
             return float(code)
     return None

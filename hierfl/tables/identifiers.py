@@ -37,7 +37,9 @@ MAX_HEADER_CHARS = 40
 
 _PERSONS = "patient|person|participant|volunteer|employee|student|resident|occupant|doctor|nurse"
 _ROLES = (
-    "subject|proband|user|customer|client|member|owner|operator|driver|manager|technician|worker"
+    "subject|proband|user|customer|client|member|owner|manager|technician|worker|athlete"
+    "|(?<!network )(?<!mobile )operator|(?<!motor )driver|caregiver|therapist|clinician"
+    "|salesperson|sales ?rep|patienten|paziente|arzt"
     "|staff|teacher|author|player|passenger|guest|visitor|tenant|physician|surgeon|inspector|who"
     "|(seen|treated|signed|created|entered|recorded|checked|inspected|approved) ?by|assigned ?to"
     "|patientin|bewohner|mitarbeiter|kunde|paciente|cliente"
@@ -46,10 +48,11 @@ _ROLES = (
 
 _KEYS = "name|id|no|nr|num|number|code"
 _PERSON_HEADER_PATTERN = re.compile(rf"(.* )?({_PERSONS})s?( label)?")
-_ROLE_HEADER_PATTERN = re.compile(rf"(.* )?({_ROLES})s?|names?")
+_ROLE_HEADER_PATTERN = re.compile(rf"(.* )?({_ROLES})s?|names?|nom|nombre|pat")
 _KEY_HEADER_PATTERN = re.compile(
-    rf"(.* )?(({_PERSONS}|{_ROLES}|account|contact|child|pat|pt|subj)( ?s)? ?({_KEYS}|initial)s?"
-    r"|(sur|nick|first|last|full|given|family|vor|nach) ?names?|mrn|ssn|iban|pid)"
+    rf"(.* )?(({_PERSONS}|{_ROLES}|account|contact|child|pat|pt|subj)( ?s)? ?"
+    rf"({_KEYS}|initial|key|ref|alias)s?"
+    r"|(sur|nick|first|last|full|given|family|vor|nach) ?names?|[fl]name|mrn|ssn|iban|pid)"
 )
 _ADDRESS_HEADER_PATTERN = re.compile(r"(.* )?(address|street)( line)?( ?\d)?")
 _HOUSE_NUMBER_PATTERN = re.compile(r"^\d+\w?,? [^\W\d]|[^\W\d]\.?,? \d+\w?(,|$)")
@@ -78,7 +81,7 @@ _KIND_HEADER_PATTERN = re.compile(
 
 _EMAIL_PATTERN = re.compile(r"[^\s@]@[\w-]+\.[^\W\d]{2}")
 _ANSWER_PATTERN = re.compile(
-    r".|yes|no|true|false|(fe)?male|(wo)?man|child|adult|other|none|unknown|present|absent"
+    r"[!-~]|yes|no|true|false|(fe)?male|(wo)?man|child|adult|other|none|unknown|present|absent"
     r"|healthy|sick|new|returning|(full|part).time",
     re.IGNORECASE,
 )
@@ -147,7 +150,8 @@ def are_few_and_frequent(counts: Mapping[str, int]) -> bool:
 def names_person(column: str) -> bool:
     """Return whether a column is called like `patient`, `operator_id` or `name`."""
     patterns = (_PERSON_HEADER_PATTERN, _ROLE_HEADER_PATTERN, _KEY_HEADER_PATTERN)
-    return any(pattern.fullmatch(_split_header(column)) for pattern in patterns)
+    header = re.sub(r" ?\d+$| [xy]$", "", _split_header(column))  # as after joining two tables
+    return any(pattern.fullmatch(header) for pattern in patterns)
 
 
 def names_kind(column: str) -> bool:
@@ -166,9 +170,11 @@ def are_names_or_addresses(column: str, cells: Collection[str]) -> bool:
 
 
 def _split_header(column: str) -> str:
-    """Return the words of a column's name in lower case, with spaces between them."""
+    """Return the words of a column's name in lower case; of `type_of_customer` only the kind."""
     spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", column[:MAX_HEADER_CHARS])
-    return " ".join(re.findall(r"[^\W_]+", spaced)).lower()
+    header = " ".join(re.findall(r"[^\W_]+", spaced)).lower()
+    first_part = header.partition(" of ")[0]
+    return first_part if _KIND_HEADER_PATTERN.search(first_part) else header
 
 
 def _is_address(text: str) -> bool:

@@ -139,7 +139,9 @@ class BasePredictor(ABC):
         if not self.csv_settings.has_basic_rules:
             cells = [*map(convert_durations, cells)]
         is_row = all(np.ndim(cell) == 0 for cell in cells)
-        rows = self.columns.encode_rows([[cell] for cell in cells] if is_row else cells)
+        if is_row:
+            cells = [[cell] for cell in cells]
+        rows = self.columns.encode_rows(cells, self.csv_settings)
         self._warn_of_short_past(len(rows))
         if self.csv_settings.padding and len(rows) < self.window:
             warn_once_per_folder(

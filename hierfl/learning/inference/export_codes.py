@@ -10,9 +10,8 @@ from torch import nn
 
 from hierfl.datastats.name_matching import ABSENT_COLUMN, INDICATOR_SUFFIX, match_column_names
 from hierfl.learning.inference.saved_model import SavedModel
-from hierfl.tables.cells import parse_number
 from hierfl.tables.columns import TableColumns
-from hierfl.tables.fault_codes import MISSING_CODES, find_missing_codes
+from hierfl.tables.fault_codes import MISSING_CODES, find_missing_codes, list_missing_numbers
 
 
 def list_missing_codes(run: SavedModel) -> dict[str, tuple[float, ...]]:
@@ -20,8 +19,7 @@ def list_missing_codes(run: SavedModel) -> dict[str, tuple[float, ...]]:
     settings = run.config.data.dataset.csv
     if settings is None:
         return {}
-    markers = (parse_number(str(marker)) for marker in settings.missing_values or ())
-    listed = [number for number in markers if number is not None and np.isfinite(number)]
+    listed = [number for number in list_missing_numbers(settings) if np.isfinite(number)]
     columns = TableColumns.from_facts(run.facts, settings)
     usual = np.array(MISSING_CODES)
     found = {}

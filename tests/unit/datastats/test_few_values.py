@@ -92,6 +92,7 @@ def test_only_a_column_of_temperatures_has_a_temperature_scale(
     usual = ColumnRange.from_moments(22, 2, False)
     found = ColumnRange.from_moments(22 * factor + offset, 2 * factor, False)
     temperatures = "temp airTemp2 cputemp TEMP_C Außentemperatur T_out TMAX oil[°F] oil_degC 温度"
+    temperatures += " Tair t_amb Tout DEWP tempsensor"
     others = "load_percent attempts template tempo temporary_staff phase_c time t Torque angle_deg"
     for name in (*temperatures.split(), *others.split()):
         is_temperature = name in temperatures.split()

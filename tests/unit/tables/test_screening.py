@@ -19,7 +19,7 @@ from hierfl.learning.data.samples import as_samples
 from hierfl.learning.inference.table_input import TableInput
 from hierfl.learning.training.node_data import load_node_data
 from hierfl.scaffold.proposals.column_roles import classify_table_columns
-from hierfl.tables.columns import TableColumns
+from hierfl.tables.columns import CategoryEncoder, TableColumns
 from hierfl.tables.csv_file import CsvFile
 from hierfl.tables.fault_codes import find_doubtful_code
 from hierfl.tables.identifiers import describe_identifying_words
@@ -227,6 +227,31 @@ def test_a_model_says_once_that_it_takes_a_number_for_missing(tmp_path, caplog):
     assert "-127 in column 'c'" in second
 
 
+@pytest.mark.parametrize("form", ["dict", "DataFrame", "float32"])
+def test_listed_codes_are_missing_in_memory_as_in_a_file(tmp_path, caplog, form):
+    settings = Csv(missing_values=[-127, 99.9, "M", 0], na="missing")
+    table = {
+        "a": [-127, 99.9, 1, -999.9],
+        "b": ["M", "2", "-127", 0],
+        "c": ["NA", "M", "x", -127.0],
+    }
+    expected = [[np.nan] * 3, [np.nan, 2, np.nan], [1, np.nan, 0], [np.nan] * 3]
+    columns = TableColumns([*"abc"], {2: CategoryEncoder(known=["x"])}, {0: 0, 1: 0})
+    if form != "dict":
+        table = pd.DataFrame(table).astype({"a": "float32" if form == "float32" else float})
+    np.testing.assert_equal(columns.encode_rows([table[n] for n in "abc"], settings), expected)
+    assert "99.9 in column 'a' is taken for a missing value" in caplog.text
+    (tmp_path / "rows.csv").write_text("a,b,c\n-127,M,NA\n99.9,2,M\n1,-127,x\n-999.9,0,-127\n")
+    (block,) = TableInput(settings, lambda _: (columns, ())).read_blocks([tmp_path])
+    np.testing.assert_equal(block.rows, expected)
+
+
+def test_a_long_tail_does_not_hide_a_code_at_the_other_end():
+    rain = np.append(np.linspace(0, 40, 200), [55, 70, 110])
+    assert find_doubtful_code(np.append(rain, [-99] * 60)) == -99
+    assert find_doubtful_code(np.append(-rain, [-99] * 60)) is None
+
+
 def test_a_negative_code_is_a_missing_value(tmp_path):
     rows = [*ROWS, [11, -999, 12]]
     assert read(tmp_path, rows) == ROWS.tolist()
@@ -243,15 +268,15 @@ def test_a_model_answers_a_code_like_an_empty_cell(tmp_path, caplog):
     write(tmp_path / "pi", [*ROWS, [11, -999, 12]])
     data = {
         "root": f"{tmp_path}/{{name}}",
-        "dataset": {"csv": {"target": "c", "missing": "mean"}},
+        "dataset": {"csv": {"target": "c", "missing": "mean", "missing_values": [-127]}},
         "partition": {"kind": "own"},
         "validation": 0.2,
     }
     topology = {"task": "regression", "model": "linear", "data": data, "algorithm": {"rounds": 1}}
     topology["edges"] = [{"name": "east", "devices": ["pi"]}]
     run = hierfl.run(topology, runtime="memory", out=tmp_path / "run", progress=False)
-    answers = hierfl.load_model(run.folder).predict({"a": [20, 20], "b": [-999, None]})
-    assert np.isfinite(answers[0]) and answers[0] == answers[1]
+    answers = hierfl.load_model(run.folder).predict({"a": [20] * 3, "b": [-999, None, -127]})
+    assert np.isfinite(answers[0]) and answers[0] == answers[1] == answers[2]
     assert "-999 in column 'b' is taken for a missing value" in caplog.text
     model = hierfl.load_model(run.folder).predictor
     stored = copy(model)
@@ -383,6 +408,9 @@ FAILURES = ["No Failure", "Power Failure", "Tool Wear", "Inner Race", "Outer Rac
         ("anrede", ["Herr", "Frau"], False),
         ("who Bewohner driver", FULL_NAMES, True),
         ("who", FIRST_NAMES, True),
+        ("patient1 Name.1 name_x patient_key fname therapist name_of_patient", FIRST_NAMES, True),
+        ("surname", ["王", "李"], True),
+        ("type_of_customer network_operator motor_driver", ["Alpha", "Beta"], False),
         ("who", ["Lindqvist, Ana"], True),
         ("seen_by", ["Dr. Okonkwo", "Dr. Quispe"], True),
         ("name patient", ["Xiadani Quispe", "Tendai Moyo"], True),
