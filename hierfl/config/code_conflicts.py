@@ -127,7 +127,7 @@ def hash_main_definitions(config: Config) -> dict[str, str]:
         package, _, attribute = module.rpartition(".")
         if package in modules and attribute in names:
             modules.add(module)
-    return hashes | fingerprint_modules(_iter_user_modules(modules)).code
+    return {**hashes, **fingerprint_modules(_iter_user_modules(modules)).code}
 
 
 def _iter_imports(code: CodeType) -> Iterator[str]:
