@@ -42,7 +42,7 @@ MAX_CHANCE = 0.001
 """Far values belong to a class if chance puts them all into it less often than this."""
 
 MAX_CLASSES = 32
-"""A column with more different values has readings, which are equal only by chance."""
+"""A column with more different values has readings."""
 
 
 @dataclass(frozen=True)
@@ -70,9 +70,10 @@ def find_bulk(column: Array, witnesses: Array) -> Bulk | None:
     Bulk(low=0.0, median=50.0, high=100.0)
     """
     column = column.astype(np.float64)
+    count = witnesses.shape[1]
     for bulk, gap in _iter_bulks(column[np.isfinite(column)]):
         is_far = bulk.find_outside(column)
-        if not any(_shows_event(witness, column, is_far, gap) for witness in witnesses.T):
+        if not any(_shows_event(witness, column, is_far, gap, count) for witness in witnesses.T):
             return bulk
     return None
 
@@ -83,9 +84,16 @@ def _iter_bulks(values: Array) -> Iterator[tuple[Bulk, float]]:
     most = min(max(FEW_GLITCHES, int(MAX_GLITCH_SHARE * count)), count // 4)
     if not most:
         return
-    median = float(np.quantile(values, 0.5, method="lower"))
+    values = np.sort(values)
+    median = float(values[(count - 1) // 2])
+    least_reach = max(median - values[most], values[-most - 1] - median)
+    if max(median - values[0], values[-1] - median) <= MIN_GAP * least_reach:
+        return  # most columns end here, which saves time
     # The zeros of a column of rare events say nothing about the size of an event.
     distances = np.sort(np.abs(values[values != median] - median))
+    # A constant has no spread, so its own size is the measure; 0 has no size.
+    if len(distances) <= most and distances[0] > MAX_GAP * abs(median) > 0:
+        yield Bulk(median, median, median), float(distances[0] / abs(median))
     cuts = np.flatnonzero(distances[1:] > MIN_GAP * distances[:-1]) + 1
     for cut in cuts[cuts >= len(distances) - most].tolist():
         near, far = distances[:cut], distances[cut:]
@@ -100,23 +108,33 @@ def _iter_bulks(values: Array) -> Iterator[tuple[Bulk, float]]:
             yield Bulk(float(kept.min()), median, float(kept.max())), gap
 
 
-def _shows_event(witness: Array, column: Array, is_far: Array, gap: float) -> bool:
-    """Return whether another column is unusual in the rows of a column's far values."""
+def _shows_event(witness: Array, column: Array, is_far: Array, gap: float, count: int) -> bool:
+    """Return whether one of `count` other columns is unusual in the rows of the far values."""
     witness = witness.astype(np.float64)
     seen = witness[is_far]
     others = witness[~is_far & np.isfinite(witness)]
     if len(seen) < 2 or not len(others):  # a model learns nothing from one row
         return False
-    low, high = np.quantile(others, [UNUSUAL_SHARE, 1 - UNUSUAL_SHARE])
+    # The more columns there are, the sooner one of them is unusual in two rows by chance.
+    share = UNUSUAL_SHARE / count**0.5
+    low, high = np.quantile(others, [share, 1 - share])
+    is_unusual = (seen < low) | (seen > high)
+    known, frequencies = np.unique(others, return_counts=True)
+    has_classes = len(known) <= MAX_CLASSES
+    if has_classes:  # a rare class can have any number
+        is_unusual |= np.isfinite(seen) & ~np.isin(seen, known[frequencies > share * len(others)])
     # A logger that fails can write the same number into all columns, or garbage into each.
     is_garbled = seen == column[is_far]
     if gap > MAX_SHARED_GAP and (own := next(_iter_bulks(witness[np.isfinite(witness)]), None)):
         is_garbled |= own[0].find_outside(seen)
-    if np.mean(((seen < low) | (seen > high)) & ~is_garbled) > 0.5:
+    if np.mean(is_unusual & ~is_garbled) > 0.5:
         return True
-    classes, counts = np.unique(seen[~is_garbled], return_counts=True)
-    if counts.max(initial=0) < 0.9 * len(seen) or len(np.unique(others)) > MAX_CLASSES:
+    classes, counts = np.unique(seen[~is_garbled & np.isfinite(seen)], return_counts=True)
+    if counts.max(initial=0) < 0.9 * len(seen):
         return False
     # Neighbouring rows often share their class, so a burst counts once.
     bursts = np.count_nonzero(np.diff(np.flatnonzero(is_far), prepend=-2) > 1)
-    return bool(np.mean(others == classes[counts.argmax()]) ** bursts < MAX_CHANCE)
+    if not has_classes:  # any reading is rare, so only its repetitions count, as of a time of day
+        bursts -= 1
+    frequency = max(np.mean(others == classes[counts.argmax()]), 1 / len(others))
+    return bool(frequency**bursts < MAX_CHANCE / count)

@@ -107,6 +107,7 @@ from hierfl.numerics.secret_noise import draw_secret
 from hierfl.process.held_warnings import hold_warnings
 from hierfl.runs.new_rows import load_sample_count, load_sample_hashes
 from hierfl.signatures import read_signature
+from hierfl.tables.data_warnings import drop_isolated_values, hold_isolated_values
 
 log = logging.getLogger(__name__)
 
@@ -296,6 +297,7 @@ def _load_cloud_test_data(config: Config, task: Task, node: Node) -> NodeData:
     return replace(empty, remarks=(Finding("no-test-data", problem, remedy, CLOUD),))
 
 
+@hold_isolated_values()
 def _run_loader(config: Config, task: Task, node: Node) -> NodeData:
     """Call the task's `load` for a node, and summarize the result; see `load_node_data`."""
     loader_name = (
@@ -748,6 +750,9 @@ def _summarize_splits(
             test = test_glitches.repair(test)
         # The test split adds the classes and columns that only it has, but no sample counts.
         facts = merge_facts({"a": facts, "b": test_facts})
+    for found in (glitches, test_glitches):
+        for place, bulk in found.bulks.items():
+            drop_isolated_values(found.names[place], bulk)
     warnings = describe_glitches(glitches, test_glitches)
     data = replace(data, remarks=(*remarks, *warnings), has_glitches=bool(warnings))
     return facts, glitches, data, test

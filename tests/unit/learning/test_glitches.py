@@ -17,7 +17,7 @@ from hierfl.learning.data.glitch_repair import restore_glitches
 from hierfl.learning.training.node_data import load_all_node_data, load_node_data
 from tests.support.suite.expected_warnings import GLITCHES, UNUSUAL_PRIVATE_DATA, allow_warnings
 
-pytestmark = allow_warnings(GLITCHES, UNUSUAL_PRIVATE_DATA, "if this is a missing value")
+pytestmark = allow_warnings(GLITCHES, UNUSUAL_PRIVATE_DATA)
 
 ROWS = 600
 
@@ -101,6 +101,55 @@ def test_far_values_that_show_in_another_column_are_events():
         assert find_bulk(column, witness[:, None]).high == noise[~is_event].max()
     with_glitch = np.r_[column[:-1], 2.0**20]
     assert find_bulk(with_glitch, is_event[:, None]).high == column.max()
+
+
+def test_rare_classes_and_times_of_day_explain_far_values_whatever_their_number():
+    rng = np.random.default_rng(0)
+    is_event = np.arange(ROWS) % 60 == 30
+    column = rng.normal(2, 0.1, ROWS) + 50 * is_event
+    classes = rng.choice([0, 3], ROWS)
+    classes[is_event] = [1, 2] * 5
+    for witness in (classes, np.arange(ROWS) % 60):
+        assert find_bulk(column, witness[:, None]) is None
+
+
+def test_no_column_among_many_explains_glitches_by_chance():
+    rng = np.random.default_rng(0)
+    column = np.r_[rng.normal(7, 1, ROWS), [2**20] * 3]
+    inputs = rng.normal(size=(ROWS + 3, 100))
+    assert all(find_bulk(rng.permutation(column), inputs) for _ in range(15))
+
+
+@pytest.mark.parametrize(("far", "is_glitch"), [(2**20, True), (-(2**20), True), (5000, False)])
+def test_a_constant_is_the_measure_of_its_column(far, is_glitch):
+    column = np.r_[np.full(ROWS, 7), far]
+    assert (find_bulk(column, np.zeros((ROWS + 1, 0))) is not None) == is_glitch
+
+
+@allow_warnings(GLITCHES, "if this is a missing value")
+@pytest.mark.parametrize(
+    ("step", "data", "is_repaired"),
+    [(ROWS, {}, True), (5, {}, False), (ROWS, {"standardize": "none"}, False)],
+)
+def test_a_far_value_gets_one_warning(tmp_path, caplog, step, data, is_repaired):
+    table = draw_table(0)
+    table[::step, 0] = 2**20
+    write_tables(tmp_path, [table])
+    load_node_data(make_config(make_topology(tmp_path, data)), "a")
+    (warning,) = (line for line in caplog.messages if "current" in line)
+    assert (GLITCHES in warning) == is_repaired
+
+
+def test_a_target_that_is_replaced_in_the_test_set_alone_is_reported(tmp_path):
+    test = draw_table(1, 100)
+    test[7, 2] = 5000
+    write_tables(tmp_path, [draw_table(0)])
+    write_tables(tmp_path, [test], "test.csv")
+    csv = {"files": "log.csv", "test": "test.csv", "target": "load"}
+    topology = make_topology(tmp_path, {"dataset": {"csv": csv}, "validation": 0})
+    (remark,) = load_node_data(make_config(topology), "a").remarks
+    assert "values of load" in str(remark)
+    assert "metrics" in str(remark)
 
 
 @pytest.mark.parametrize(
