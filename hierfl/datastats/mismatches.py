@@ -67,19 +67,22 @@ def is_temperature_name(column: str) -> bool:
     return _TEMPERATURE_NAME_PATTERN.search(words) is not None
 
 
-def name_numeric_inputs(facts: Facts) -> dict[int, str]:
-    """Return the names of the inputs that can have a range, by position on the last axis."""
+def name_numeric_inputs(facts: Facts, most: int = MAX_PROFILED_COLUMNS) -> dict[int, str]:
+    """Return the names of the inputs that can have a range, by position on the last axis.
+
+    If there are more than `most`, none is returned.
+    """
     if not facts.shape or len(facts.shape) > 2:
         return {}
     if facts.columns:
         numeric = set(facts.sources)
         names = {i: name for i, name in enumerate(facts.columns) if name in numeric}
     elif facts.input_kind == "readings" and facts.encoding is None:
-        names = {i: f"feature {i}" for i in range(min(facts.shape[-1], MAX_PROFILED_COLUMNS + 1))}
+        names = {i: f"feature {i}" for i in range(min(facts.shape[-1], most + 1))}
     else:
         return {}
     is_last_axis = len(facts.columns) in (0, facts.shape[-1])
-    return names if is_last_axis and len(names) <= MAX_PROFILED_COLUMNS else {}
+    return names if is_last_axis and len(names) <= most else {}
 
 
 def name_numeric_targets(config: Config, facts: Facts) -> dict[int, str]:

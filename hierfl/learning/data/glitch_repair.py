@@ -89,7 +89,8 @@ def find_glitches(config: Config, facts: Facts, samples: SampleSet) -> Glitches:
         return Glitches()
     if facts.inputs is None or not isinstance(rows, TensorSamples) or len(rows.tensors) > 2:
         return Glitches()
-    if not (inputs := name_stored_inputs(facts, rows)) and not facts.columns:
+    inputs = name_stored_inputs(facts, rows, most=rows.tensors[INPUTS].shape[-1])
+    if not inputs and not facts.columns:
         return Glitches()
     names = {(INPUTS, at): name for at, name in inputs.items()}
     if facts.targets is not None:

@@ -10,6 +10,7 @@ from hierfl.datastats.facts import Facts
 from hierfl.datastats.mismatches import format_time_step, name_numeric_inputs, name_numeric_targets
 from hierfl.datastats.node_comparison import RESAMPLING_REMEDY, can_inputs_spoil_mean
 from hierfl.datastats.profile import (
+    MAX_PROFILED_COLUMNS,
     DataProfile,
     count_time_steps,
     measure_ranges,
@@ -67,10 +68,13 @@ def describe_mixed_time_steps(profile: DataProfile | None) -> list[str]:
     return [f"rows are {usual} apart in some series, but {other} in others: {RESAMPLING_REMEDY}"]
 
 
-def name_stored_inputs(facts: Facts, rows: TensorSamples) -> dict[int, str]:
-    """Return the name of each numeric input, by its position on the last axis of stored rows."""
+def name_stored_inputs(facts: Facts, rows: TensorSamples, most: int) -> dict[int, str]:
+    """Return the name of each numeric input, by its position on the last axis of stored rows.
+
+    If there are more than `most`, none is returned.
+    """
     inputs = rows.tensors[0]
-    names = {} if inputs.is_complex() else name_numeric_inputs(facts)
+    names = {} if inputs.is_complex() else name_numeric_inputs(facts, most)
     if isinstance(rows, TableSamples) and inputs.shape[-1] != len(facts.columns):
         # A table stores each categorical column as one column, not as one per word.
         places = [i for i, count in enumerate(rows.category_counts) if count is None]
@@ -81,7 +85,7 @@ def name_stored_inputs(facts: Facts, rows: TensorSamples) -> dict[int, str]:
 def _iter_columns(config: Config, facts: Facts, rows: TensorSamples) -> Iterator[tuple[str, Array]]:
     """Yield the name and the values [n] of each numeric input and target."""
     inputs, *targets = rows.tensors
-    for place, name in name_stored_inputs(facts, rows).items():
+    for place, name in name_stored_inputs(facts, rows, MAX_PROFILED_COLUMNS).items():
         yield name, inputs[..., place].numpy().ravel()
     for place, name in name_numeric_targets(config, facts).items():
         yield name, targets[0].reshape(len(inputs), -1)[:, place].numpy()

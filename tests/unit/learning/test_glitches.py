@@ -173,6 +173,17 @@ def test_the_scaling_is_that_of_the_clean_table(tmp_path, data, keys):
             assert all(part.abs().max() < 50 for part in samples.get_batch(slice(None)))
 
 
+def test_a_wide_table_is_repaired(tmp_path):
+    table = np.random.default_rng(0).normal(7, 1, (60, 301))
+    table[9, 299] = 2**20
+    (tmp_path / "a").mkdir()
+    header = ",".join([*(f"band{i}" for i in range(300)), "load"])
+    np.savetxt(tmp_path / "a/log.csv", table, "%.6g", ",", header=header, comments="")
+    facts = load_node_data(make_config(make_topology(tmp_path)), "a").facts
+    deviation = facts.deviation[facts.columns.index("band299")]
+    assert deviation == pytest.approx(np.delete(table[:, 299], 9).std(), rel=0.05)
+
+
 def test_the_split_and_the_alarms_know_the_values_in_the_file(tmp_path):
     table = draw_table(0)
     table[::60, 0] = 2**20
