@@ -38,6 +38,7 @@ from hierfl.process.resources import count_usable_cores, read_available_memory
 from hierfl.quoting import format_path_argument
 from hierfl.runs.code_folder import build_code_environment
 from hierfl.runs.outcome import FailureCause, RunOutcome
+from hierfl.units import join_names
 
 DEVICE_PROCESS_BYTES = 60 << 20
 """Bytes of a forked device process with a small model; a device in a shared process takes 2 MB."""
@@ -162,6 +163,8 @@ def run_local(
                     # The cloud has only passed on the error of a node, whose process lived on.
                     show_death([failure.node], "has failed", True)
                     raise _make_node_error(placement.config, out, failure) from None
+                if warning := describe_cut_short(placement.config, out, supervisor.cut_short):
+                    print(f"warning: {warning}", file=sys.stderr, flush=True)
                 return
 
 
@@ -171,6 +174,26 @@ def check_run_fits(folder: Path, overrides: Sequence[str] = ()) -> None:
     Another process builds the model, since the launcher would keep PyTorch's memory for good.
     """
     run_in_subprocess("hierfl.cloud.stored_run:check_stored_run", folder, overrides)
+
+
+def describe_cut_short(config: Config, out: Path, processes: Collection[str]) -> str:
+    """Return what a finished run may lack because some processes have not reached their end.
+
+    Devices save their own models after the cloud has written the summary. Other runs lose only the
+    cloud's closing lines. The result is "" if nothing can be lost.
+    """
+    nodes = {node for process in processes for node in list_process_nodes(config, process)}
+    sentences = []
+    if CLOUD in nodes:
+        sentences.append(f"the cloud has died after it had written the run's results to {out}")
+    devices = [name for name in config.tree.devices if name in nodes]
+    if devices and (config.has_device_models or config.adapt is not None):
+        sentences.append(
+            f"{join_names(devices)} did not end normally after the last round, and such a device "
+            f"may lack its own model in {out / RunFiles.CHECKPOINTS}; see the logs in "
+            f"{out / RunFiles.LOGS}"
+        )
+    return "; ".join(sentences)
 
 
 def _make_node_error(config: Config, out: Path, failure: FailureCause) -> RunFailed:

@@ -87,6 +87,10 @@ class ProcessSupervisor:
             it stays dead.
         is_over: returns whether the run has its result; no process is restarted after that.
         report_stop: called before the remaining nodes are stopped.
+
+    Attributes:
+        cut_short: the processes that have died after the run had its result, or have not ended in
+            time. What they do at their end may be left undone.
     """
 
     def __init__(
@@ -102,6 +106,7 @@ class ProcessSupervisor:
         is_over: Callable[[], bool] = lambda: False,
         report_stop: Callable[[], None] = lambda: None,
     ) -> None:
+        self.cut_short: set[str] = set()
         self._report_stop = report_stop
         self._is_over = is_over
         self._report_death = report_death
@@ -152,7 +157,7 @@ class ProcessSupervisor:
                 break
             is_error = is_cloud and ended.exit_code in _REPORTED_EXIT_CODES
             if ended.exit_code and self._is_over() and not is_error:
-                self._dead[ended.command.name] = ended.command.role
+                self._note_late_death(ended.command)
                 if is_cloud:
                     break
             else:
@@ -166,7 +171,12 @@ class ProcessSupervisor:
             if ended is None:
                 break
             if ended.exit_code:
-                self._dead[ended.command.name] = ended.command.role
+                self._note_late_death(ended.command)
+        self.cut_short.update(process.command.name for process in self._processes.running)
+
+    def _note_late_death(self, command: ProcessSpec) -> None:
+        self._dead[command.name] = command.role
+        self.cut_short.add(command.name)
 
     def _handle_exit(self, process: ManagedProcess) -> None:
         code = process.exit_code
@@ -217,7 +227,7 @@ class ProcessSupervisor:
 
     def _restart_process(self, command: ProcessSpec) -> None:
         if command.role != "cloud" and self._is_over():  # it would wait for its parent in vain
-            self._dead[command.name] = command.role
+            self._note_late_death(command)
         else:
             self._processes.start(command)
 

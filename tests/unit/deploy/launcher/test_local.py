@@ -15,7 +15,7 @@ import grpc
 import pytest
 
 from hierfl.config import load_config
-from hierfl.deploy.launcher.local import build_node_command, run_local
+from hierfl.deploy.launcher.local import build_node_command, describe_cut_short, run_local
 from hierfl.deploy.launcher.supervisor import (
     EXIT_GRACE_S,
     ORPHAN_GRACE_S,
@@ -131,15 +131,27 @@ def test_a_kill_after_the_result_restarts_nothing_and_fails_nothing(
 ) -> None:
     monkeypatch.setattr("hierfl.deploy.launcher.supervisor.monotonic", lambda: 0.0)
     commands = {role: ProcessSpec(role, role, [], tmp_path) for role in ("cloud", "edge", "device")}
-    processes = Mock(running=[Mock()])
+    processes = Mock(running=[Mock(command=ProcessSpec("device", "orphan", [], tmp_path))])
     ended = [Mock(command=commands[role], exit_code=code) for role, code in exits]
     processes.wait_for_next_exit.side_effect = [*ended, None]
     deaths = Mock()
-    ProcessSupervisor(
+    supervisor = ProcessSupervisor(
         processes, max_restarts=max_restarts, report_death=deaths, is_over=lambda: True
-    ).run([*commands.values()])
+    )
+    supervisor.run([*commands.values()])
+    assert supervisor.cut_short == {"orphan", *(role for role, code in exits if code)}
     assert processes.start.call_count == 3 and not deaths.called
     processes.wait_for_next_exit.assert_called_with(grace_s)
+
+
+def test_a_death_after_the_result_is_told_if_something_may_be_lost(tmp_path: Path) -> None:
+    shared = load_config(None, ["edges=[{name: east, devices: 2}]"])
+    personal = shared.model_copy(update={"personal": ("head",)})
+    assert describe_cut_short(shared, tmp_path, {"east", "east-1"}) == ""
+    assert describe_cut_short(personal, tmp_path, {"east"}) == ""
+    warning = describe_cut_short(personal, tmp_path, {"east", "east-1"})
+    assert warning.startswith("east-1 did not end") and "may lack its own model" in warning
+    assert describe_cut_short(shared, tmp_path, {"cloud"}).endswith(f"results to {tmp_path}")
 
 
 def test_services_stop_from_the_leaves_up(tmp_path: Path) -> None:
