@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import math
+import sys
 import uuid
 from abc import abstractmethod
 from collections import Counter, deque
@@ -484,6 +485,8 @@ class RequestTracker:
     def abandon_requests(self, message_ids: Iterable[str], max_backlog: int = 0) -> None:
         """Stop waiting for the replies to these messages; count the open ones as missed.
 
+        No child has missed anything if the wait ends because this process is being stopped.
+
         Args:
             message_ids: the messages.
             max_backlog: if 0, messages that are not sent yet are dropped. Otherwise a connected
@@ -495,13 +498,15 @@ class RequestTracker:
             if message_id in self._open_requests
         }
         self._update_work_clock()
+        is_stopped = isinstance(sys.exception(), KeyboardInterrupt)  # also raised for SIGTERM
         dropped = set[str]()
         for message_id, request in given_up.items():
             child = request.child
             # Remembered, so that a late reply is not mistaken for a protocol violation.
             self._abandoned[message_id] = child, request.timing
             child.overdue.add(message_id)
-            self.roster.missed(child.name)
+            if not is_stopped:
+                self.roster.missed(child.name)
             if not max_backlog:
                 dropped.add(message_id)
             elif len(child.overdue) > max_backlog or not self.is_attached(child):

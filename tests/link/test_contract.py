@@ -187,6 +187,17 @@ def test_a_pushed_request_waits_beside_a_stream(tree: Tree) -> None:
     assert pull_all(tree, ids) == ["a heard pushed"]
 
 
+@pytest.mark.parametrize(("error", "state"), [(KeyboardInterrupt, ""), (TimeoutError, "late")])
+def test_a_child_is_not_late_because_its_parent_is_stopped(
+    tree: Tree, error: type[BaseException], state: str
+) -> None:
+    tree.hold("b")
+    with pytest.raises(error), tree.grid.stream([say("x", 2)]):
+        raise error
+    assert tree.grid.roster.status("b")[0] == state
+    tree.release("b")
+
+
 def test_a_quorum_ends_a_polled_exchange_without_a_child_that_keeps_missing(grow: Grow) -> None:
     tree = grow(quorum=0.6)
     for _ in range(MAX_MISSED):
