@@ -186,7 +186,7 @@ class RunState(View):
         last_evaluated: the metrics of the last round whose model was evaluated (`evaluate.every`).
         last_progress_s: the value of `seconds` at the last report of a step or a round.
         summary: the summary of a finished run.
-        folder: the run folder, for `outcome`; a view that reads the folder sets it.
+        folder: the run folder, for `outcome`; see `attach_folder`.
         failure: why the run has stopped before its end, in lines; "" if that is unknown.
         costs: the nodes' resource metrics and energy, timed by the property `seconds`.
         history: the lines of metrics.jsonl, `MAX_HISTORY_ROUNDS` at most.
@@ -548,6 +548,11 @@ class RunState(View):
         """Enter the pause between repeated runs; `awaited` describes the next run and its start."""
         self.phase = "paused"
         self.awaited = (awaited,)
+
+    def attach_folder(self, folder: Path) -> None:
+        """Name the run folder, from which `outcome` reads the models and the warnings."""
+        self.folder = folder.absolute()  # a browser has no working folder
+        self._outcome = None
 
     def resume(
         self, history: Sequence[Mapping[str, Any]], events: Sequence[Mapping[str, Any]] = ()

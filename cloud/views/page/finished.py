@@ -32,6 +32,7 @@ class FinishedRunState(RunState):
         super().__init__(config)
         summary_file = folder / RunFiles.SUMMARY
         check_folder_format(folder)
+        self.attach_folder(folder)
         self.phase = "done"
         self.summary = rebuild_summary(read_summary_json(summary_file) or {}, summary_file)
         self.add_line(CLOUD, "the run is done", at=summary_file.stat().st_mtime)

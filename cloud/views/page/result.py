@@ -26,13 +26,11 @@ class ResultSerializer:
     """Returns what is known of a run's result as JSON data.
 
     Args:
-        state: the state of the run.
-        folder: the run folder.
+        state: the state of the run, with its folder.
     """
 
-    def __init__(self, state: RunState, folder: Path) -> None:
+    def __init__(self, state: RunState) -> None:
         self._state = state
-        state.folder = folder.absolute()  # a browser has no working folder
         self._final_values: dict[str, Any] | None = None
 
     def serialize(self) -> dict[str, Any]:

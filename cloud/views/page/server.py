@@ -178,7 +178,8 @@ class LivePageServer(BackgroundHttpServer):
         self._token = get_or_create_token(endpoint, home, always_required=bool(self._controls))
         self.url = endpoint.format_url(self._token)
         self._state = state
-        self._result = ResultSerializer(state, folder)
+        self._result = ResultSerializer(state)
+        state.attach_folder(folder)
         state.resume(
             _read_lines(read_metrics, folder / RunFiles.METRICS),
             _read_lines(read_events, folder / RunFiles.EVENTS),

@@ -81,7 +81,7 @@ def read_report(folder):
 
 def show_page(folder):
     state = FinishedRunState(load_config(folder / "config.yaml"), folder)
-    result = ResultSerializer(state, folder).serialize()
+    result = ResultSerializer(state).serialize()
     return content.build_full_state(state), result
 
 
