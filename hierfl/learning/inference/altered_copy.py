@@ -27,7 +27,9 @@ def link_file(file: Path, link: Path) -> None:
         shutil.copyfile(file, link)
 
 
-def copy_half(folder: Path, copy: Path, opened: Collection[Path], shortened: Path | None) -> None:
+def copy_half(
+    folder: Path, copy: Path, opened: Collection[Path], shortened: Path | None, keeps_first: bool
+) -> None:
     """Copy a folder with every second row of some files, and with every second of its other files.
 
     Args:
@@ -36,6 +38,7 @@ def copy_half(folder: Path, copy: Path, opened: Collection[Path], shortened: Pat
         opened: the real paths of the files that a loader has opened. Those with lines, arrays or
             tensors are shortened.
         shortened: the only file that is to change; None: all files are.
+        keeps_first: whether the half of the other files has the first one with each suffix.
     """
     for parent, folders, names in folder.walk(follow_symlinks=True):
         if (parent / "pyvenv.cfg").exists() or any(map(parent.samefile, parent.parents)):
@@ -55,9 +58,8 @@ def copy_half(folder: Path, copy: Path, opened: Collection[Path], shortened: Pat
                 and _write_half(file, target / file.name)
             ):
                 continue
-            # The first is left out, so that a single file of test samples never stays as it is.
             counts[file.suffix] += 1
-            if shortened is None and counts[file.suffix] % 2:
+            if shortened is None and counts[file.suffix] % 2 != keeps_first:
                 continue
             is_bulk = (
                 counts[file.suffix] > MAX_COPIED_FILES or file.stat().st_size > MAX_COPIED_BYTES
@@ -83,11 +85,21 @@ def _write_half(file: Path, copy: Path) -> bool:
                 return False
             torch.save(half, copy)
         else:
-            text = file.read_bytes()
-            lines = [line for line in text.splitlines(keepends=True) if line.strip()]
-            if b"\0" in text or len(lines) < 2:
-                return False
-            copy.write_bytes(b"".join(lines[:-1:2]))  # with the header, if there is one
+            _write_half_of_lines(file, copy)
         return True
     copy.unlink(missing_ok=True)
     return False
+
+
+def _write_half_of_lines(file: Path, copy: Path) -> None:
+    """Write the first line, such as a header, the third one, and so on, but never the last one.
+
+    Raises:
+        ValueError: if the file is not a text with several lines.
+    """
+    with file.open("rb") as source, copy.open("wb") as target:
+        if b"\0" not in source.peek():  # a binary file may be larger than the memory
+            lines = (line for line in source if line.strip())
+            target.writelines(first for first, _ in zip(lines, lines, strict=False))
+        if not target.tell():
+            raise ValueError(f"{file} has no rows")

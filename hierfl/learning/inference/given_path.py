@@ -111,12 +111,13 @@ class LoaderTrial:
     def require_dependence(self, run: Config) -> None:
         """Raise ConfigError if the samples that would get answers are the same for other data.
 
-        These data are half of the path's. If the loader fails on those, and also reads files
+        These data are each half of the path's. If the loader fails on those, and also reads files
         elsewhere, they are the data of a device of `run`, the model's configuration.
         """
         is_foreign = False
-        with TemporaryDirectory(prefix="hierfl-") as scratch, OptionalTrial("other data"):
-            is_foreign = self._has_same_answers(self._copy_half(Path(scratch)))
+        with OptionalTrial("other data"):
+            # A file without known rows, such as a pickled test set, is whole in one of the halves.
+            is_foreign = all(map(self._has_same_answers_for_half, (False, True)))
             if not is_foreign:
                 return
         if not is_foreign and run.data.root is not None and self._reads_other_files():
@@ -162,10 +163,26 @@ class LoaderTrial:
         files = sorted(file for file in self.opened if file.is_relative_to(path) and file.is_file())
         return sorted(files, key=lambda file: -file.stat().st_size)
 
-    def _copy_half(self, scratch: Path, shortened: Path | None = None) -> Path:
+    def _copy_half(self, scratch: Path, shortened: Path | None, keeps_first: bool = False) -> Path:
         root = make_node(self.task.config, CLOUD).root.resolve()
-        copy_half(root, scratch / root.name, self.opened, shortened)  # a loader may use the name
-        return scratch / root.name
+        half = scratch / root.name  # a loader may use the name
+        copy_half(root, half, self.opened, shortened, keeps_first)
+        return half
+
+    def _has_same_answers_for_half(self, keeps_first: bool) -> bool:
+        with TemporaryDirectory(prefix="hierfl-") as scratch:
+            root = self._copy_half(Path(scratch), None, keeps_first)
+            intact = self._count_intact_files(root)
+            # A loader that downloads what its folder lacks has got the given files back.
+            return self._has_same_answers(root) and self._count_intact_files(root) <= intact
+
+    def _count_intact_files(self, root: Path) -> int:
+        """Return how many of the given folder's read files have their full size in a copy."""
+        files = self._list_read_files() if self.path.is_dir() else []
+        copies = ((file, root / file.relative_to(self.path.resolve())) for file in files)
+        return sum(
+            twin.is_file() and twin.stat().st_size == file.stat().st_size for file, twin in copies
+        )
 
     def _reads_other_files(self) -> bool:
         others = (file for file in self.opened if not file.is_relative_to(self.path.resolve()))
@@ -225,11 +242,11 @@ def _move_root(config: Config, task: Task, root: Path) -> Task:
 def _has_data_without_root(config: Config, task: Task, node: Node) -> bool:
     with TemporaryDirectory(prefix="hierfl-") as empty, OptionalTrial("the loader without files"):
         data = _move_root(config, task, Path(empty)).load(replace(node, root=Path(empty)))
-        return any(map(_has_samples, (data.train, data.test)))
+        return any(map(has_first_sample, (data.train, data.test)))
     return False
 
 
-def _has_samples(samples: object) -> bool:
+def has_first_sample(samples: object) -> bool:
     """Return whether a loader's result has a first sample that can be read."""
     while isinstance(samples, tuple | dict) and samples:  # inputs and targets
         samples = next(iter(samples.values() if isinstance(samples, dict) else samples))

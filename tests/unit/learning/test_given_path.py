@@ -47,6 +47,11 @@ class Lazy(torch.utils.data.Dataset):
     def __getitem__(self, index):
         return tuple(part[index] for part in read(self.file))
 
+def fetch(file):
+    if not file.exists():
+        file.write_bytes((HERE / "a" / file.name).read_bytes())
+    return read(file)
+
 def build():
     return torch.nn.Linear(2, 2)
 
@@ -112,6 +117,8 @@ def test_test_samples_from_elsewhere_are_refused(train, result, path):
         (f"({ELSEWHERE}, read(root / 'train.pkl'), read(root / 'test.pkl'))[1:]", 9),
         (f"{ELSEWHERE}, read(root / 'test.npy')", 9),
         (f"scale({TRAIN}, read(root / 'test.txt'))", 9),
+        (f"{TRAIN}, read(root / 'train.pkl')", 30),  # the second of its kind
+        (f"{TRAIN}, fetch(root / 'test.pkl')", 9),  # as with `download=True`
         (f"{TRAIN}, {TRAIN}", 30),
         (f"KEPT.get(0) or KEPT.setdefault(0, ({TRAIN}, read(root / 'test.txt')))", 9),
     ],
