@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import re
 import threading
 from collections.abc import Mapping
 from contextlib import suppress
@@ -27,6 +28,9 @@ log = logging.getLogger(__name__)
 
 _TRIAL = "hierfl.learning.inference.needed_files:find_unneeded_files"
 
+_NO_TABLE = re.compile(r".*\.(ya?ml|toml|ini|cfg)|(README|LICENSE)(\.\w+)?|py\.typed")
+"""These files are not worth a trial, which needs as much memory as a second device."""
+
 _unneeded: dict[object, list[str]] = {}
 """The result for each version of a project, since a process may save the models of many devices."""
 
@@ -44,14 +48,26 @@ def remove_unneeded_files(folder: Path, config: Config, contents: Mapping[str, b
     Raises:
         OSError: if the folder cannot be changed.
     """
-    if not (unlisted := list_unlisted_files(config)):
+    unlisted = list_unlisted_files(config)
+    if all(_NO_TABLE.fullmatch(Path(path).name) for path in unlisted):
         return
     hashes = ((path, hashlib.sha256(content).digest()) for path, content in contents.items())
     key = (repr((config.task, config.model, config.data, config.edges)), *unlisted, *hashes)
-    with _trial_lock:
-        if key not in _unneeded:
-            _unneeded[key] = _choose_unneeded_files(folder, config, unlisted)
-    if not (unneeded := _unneeded[key]):
+    try:
+        with _trial_lock:
+            if key not in _unneeded:
+                _unneeded[key] = _try_model(folder, config, unlisted)
+        unneeded = _unneeded[key]
+    except (HierflError, ImportError) as error:
+        # A missing file can be added later, but a table that was shared cannot be taken back.
+        if unneeded := [path for path in unlisted if may_be_data(config, path)]:
+            log.warning(
+                "the model could not be tried (%s), so its folder lacks %s, which may be data. "
+                "List the files that the model needs in include_files",
+                error,
+                join_names(unneeded),
+            )
+    if not unneeded:
         return
     for path in unneeded:
         (folder / path).unlink(missing_ok=True)
@@ -66,23 +82,9 @@ def remove_unneeded_files(folder: Path, config: Config, contents: Mapping[str, b
     replace_file(folder / RunFiles.DESCRIPTION, replace(description, settings=settings).to_bytes())
 
 
-def _choose_unneeded_files(folder: Path, config: Config, unlisted: list[str]) -> list[str]:
+def _try_model(folder: Path, config: Config, unlisted: list[str]) -> list[str]:
     """Try the model in a process of its own, since other threads may use the same modules here."""
-    try:
-        if find_spec("torch") is None:
-            raise ImportError("PyTorch is not installed")
-        unneeded: list[str] = run_in_subprocess(_TRIAL, folder, config, unlisted)
-    except (HierflError, ImportError) as error:
-        doubtful = [path for path in unlisted if may_be_data(config, path)]
-        # A device has these files already, and must be able to use its model. An edge uses none.
-        is_device = config.tree.roles.get(folder.name.partition(".model")[0], "device") == "device"
-        if doubtful:
-            log.warning(
-                "the model could not be tried (%s), so its folder %s %s, which may be data. List "
-                "the files that the model needs in include_files",
-                error,
-                "keeps" if is_device else "lacks",
-                join_names(doubtful),
-            )
-        return [] if is_device else doubtful
+    if find_spec("torch") is None:
+        raise ImportError("PyTorch is not installed")
+    unneeded: list[str] = run_in_subprocess(_TRIAL, folder, config, unlisted)
     return unneeded

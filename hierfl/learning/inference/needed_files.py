@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -11,14 +12,11 @@ from hierfl.config import Config
 from hierfl.config.user_modules import has_own_loader
 from hierfl.errors import HierflError
 from hierfl.learning.data.types import Node
-from hierfl.learning.inference.export_trial import (
-    compute_trial_outputs,
-    has_other_outputs,
-    is_named_in,
-)
+from hierfl.learning.inference.export_trial import compute_trial_outputs, has_other_outputs
+from hierfl.learning.inference.given_path import has_first_sample
 from hierfl.learning.inference.saved_model import SavedModel, find_opened_files, load_model
 from hierfl.learning.runtime.torch_settings import configure_torch
-from hierfl.learning.runtime.user_code import OptionalTrial, summarize_error
+from hierfl.learning.runtime.user_code import OptionalTrial
 from hierfl.learning.training.node_data import find_local_devices, make_node
 from hierfl.learning.training.tasks import make_task
 from hierfl.process.opened_files import is_imported_file, watch_opened_files
@@ -33,28 +31,37 @@ def find_unneeded_files(folder: Path, topology: Config, paths: list[str]) -> lis
     See `select_needed_files` for the other arguments.
 
     Raises:
-        HierflError: if the model does not load, or needs files that it was not seen to open.
+        HierflError: if the model does not load, even with all its files.
     """
     configure_torch()
     run = load_model(folder)
     needed = select_needed_files(run, paths, topology)
-    while unread := [path for path in paths if path not in needed]:
-        with TemporaryDirectory(prefix="hierfl-") as scratch:
-            copy = Path(shutil.copytree(folder, Path(scratch, "model"), copy_function=link_or_copy))
-            for path in unread:
-                (copy / path).unlink()
-            try:
-                outputs = compute_trial_outputs(load_model(copy))
-            except Exception as error:
-                # A compiled library opens files unseen.
-                if not (unseen := {path for path in unread if is_named_in(str(error), Path(path))}):
-                    raise HierflError(summarize_error(error)) from None
-                needed |= unseen
-                continue
-        if has_other_outputs(run, outputs):
-            raise HierflError("its answers depend on files that it was not seen to open")
-        break
-    return unread
+    unread = [path for path in paths if path not in needed]
+    if not unread or _works_without(run, unread):
+        return unread
+    if not _works_without(run, []):
+        raise HierflError("a copy of its folder does not give its answers")
+    # A compiled library opens files unseen, and halving the candidates finds these.
+    unneeded: list[str] = []
+    groups = [unread]
+    while groups:
+        group = groups.pop()
+        if _works_without(run, unneeded + group):
+            unneeded += group
+        elif middle := len(group) // 2:
+            groups += (group[:middle], group[middle:])
+    return unneeded
+
+
+def _works_without(run: SavedModel, paths: list[str]) -> bool:
+    """Return whether a copy of a model folder that lacks some files gives the same answers."""
+    with TemporaryDirectory(prefix="hierfl-") as scratch:
+        copy = shutil.copytree(run.folder, Path(scratch, "model"), copy_function=link_or_copy)
+        for path in paths:
+            Path(copy, path).unlink(missing_ok=True)  # `adapt` writes a folder in two steps
+        with suppress(Exception):
+            return not has_other_outputs(run, compute_trial_outputs(load_model(copy)))
+    return False
 
 
 def select_needed_files(
@@ -106,7 +113,8 @@ def _find_loader_files(
             code.renew().activate(),
             OptionalTrial("the loader"),
         ):
-            make_task(config, run.facts).load(node)
+            # A Dataset, such as one of images, opens its files only for a sample.
+            has_first_sample(make_task(config, run.facts).load(node).train)
         others = (file for file in opened - packaged if not is_imported_file(file))
         if not any(file.is_relative_to(node.root.resolve()) for file in others):
             return set()

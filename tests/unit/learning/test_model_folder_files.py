@@ -110,9 +110,57 @@ def test_adapt_keeps_the_listed_files_and_no_others(train, hierfl):
     assert list_files("shed") == {*NEEDED, "notes.yaml"}
 
 
-def test_an_edge_without_pytorch_leaves_out_what_may_be_data(train, monkeypatch, caplog):
+@pytest.mark.parametrize("folder", ["east.model", "elm.model", "shed"])
+def test_without_a_trial_a_folder_lacks_what_may_be_data(train, monkeypatch, caplog, folder):
     train()
-    monkeypatch.setattr(unneeded_files, "find_spec", lambda name: None)
-    copy_model("east.model")
-    assert list_files("east.model") == {"__init__.py", "notes.yaml"}
+    with monkeypatch.context() as patch:
+        patch.setattr(unneeded_files, "find_spec", lambda name: None)
+        copy_model(folder)
+    assert list_files(folder) == {"__init__.py", "notes.yaml"}
     assert "include_files" in caplog.text
+    monkeypatch.setattr(unneeded_files, "run_in_subprocess", lambda *arguments: ["grove/gain.txt"])
+    copy_model("later.model")  # a failure may pass, as a lack of memory does
+    assert "width.txt" in list_files("later.model")
+
+
+def test_settings_and_a_readme_cost_no_trial(train, monkeypatch):
+    train()
+    shutil.rmtree("grove/tables")
+    Path("grove/width.txt").rename("grove/README.md")
+    Path("grove/gain.txt").rename("grove/py.typed")
+    monkeypatch.setattr(unneeded_files, "run_in_subprocess", None)
+    copy_model("elm.model")
+    assert list_files("elm.model") == {"__init__.py", "notes.yaml", "README.md", "py.typed"}
+
+
+LAZY_CODE = """
+from pathlib import Path
+import numpy as np, torch
+
+HERE = Path(__file__).parent
+
+def build():  # its answers depend on a file that it does not open
+    head = torch.nn.Tanh() if (HERE / "width.txt").exists() else torch.nn.Identity()
+    return torch.nn.Sequential(torch.nn.Linear(2, 2), head)
+
+class Rows(torch.utils.data.Dataset):  # like a folder of images, it opens its files late
+    def __init__(self, root):
+        self.root, self.gain = root, int((HERE / "gain.txt").read_text())
+    def __len__(self):
+        return 20
+    def __getitem__(self, index):
+        x = np.loadtxt(self.root / "rows.txt", "float32")[index] * self.gain
+        return x, int(x[0] > 0)
+
+def load(root):
+    return Rows(root)
+"""
+
+
+@pytest.mark.slow
+def test_a_trial_finds_the_files_of_a_lazy_loader_and_those_that_are_not_opened(train, caplog):
+    Path("grove/__init__.py").write_text(LAZY_CODE)
+    train()
+    copy_model("elm.model")
+    assert list_files("elm.model") == NEEDED
+    assert "could not be tried" not in caplog.text
