@@ -31,6 +31,9 @@ MIN_DOUBTFUL_TERMS = 10
 MEAN_DEVIATIONS = 0.05
 """A row of means may miss them by so many standard deviations of their columns."""
 
+COMMON_SHARE = 0.03
+"""A number that this share of the readings has is no sign of a mean."""
+
 SEARCHED_ROWS = 512
 """The search begins anew below each total, so it covers only so many rows at once."""
 
@@ -219,8 +222,10 @@ def _estimate_chance_of_means(row: Array, means: Array, recent: Array) -> float:
     directions, factors = np.linalg.qr(np.nan_to_num(recent - means, posinf=0, neginf=0))
     spreads = 3 * np.median(abs(directions * factors.diagonal()), 0)
     used = slice(len(spreads))
-    chances = np.maximum(widths[used] / spreads, _measure_shares(row, widths, recent)[used])
-    return float(np.fmin(chances, 1).prod())
+    shares = _measure_shares(row, widths, recent)[used]
+    chances = np.fmin(np.maximum(widths[used] / spreads, shares), 1)
+    # A signal that rests has its most common values in all columns at once.
+    return float(chances.prod(where=shares < COMMON_SHARE))
 
 
 def _find_steps(rows: Array) -> Array:

@@ -178,6 +178,14 @@ def test_a_row_that_matches_by_chance_is_kept(kind):
         assert not find_totals(ORDINARY_TABLES[kind](np.random.default_rng(seed)).astype(float))
 
 
+def test_a_signal_at_rest_is_no_row_of_means():
+    """Bursts make the deviations large, so that many rows in the pauses are near the means."""
+    for seed in range(20):
+        random = np.random.default_rng(seed)
+        strengths = random.choice([1, 20], 100, p=[0.3, 0.7]).repeat(5)[:, None]
+        assert not find_totals(np.rint(random.normal(-0.7, strengths, (500, 8))))
+
+
 def test_a_row_of_rounded_means_is_found():
     rows = np.random.default_rng(0).normal(20, 5, (300, 3))
     assert find_totals(np.vstack([rows, rows.mean(0)]).round(2)) == [300]
