@@ -321,7 +321,7 @@ def test_data_are_divided_by_classes_whatever_the_task_is(
 
 
 @pytest.mark.slow
-def test_a_task_without_accuracy_is_compared_by_its_loss(hierfl: Run, tree: Path) -> None:
+def test_a_task_without_accuracy_is_compared_by_its_main_metric(hierfl: Run, tree: Path) -> None:
     code, out, err = hierfl(
         "compare",
         tree,
@@ -344,7 +344,7 @@ def test_a_task_without_accuracy_is_compared_by_its_loss(hierfl: Run, tree: Path
     (row,) = json.loads(Path("out/table.json").read_text())["algorithms"].values()
     losses = [summary(Path(f"out/hier-signsgd-topology-{seed}"))["loss"] for seed in (1, 2)]
     assert row["loss"]["topology"]["of_seeds"] == losses and "accuracy" not in row
-    assert f"seed 2: loss {losses[1]:.4g}" in out and "Final loss on the test set" in out
+    assert f"seed 2: mse {losses[1]:.4g}" in out and "Final mse on the test set" in out
     assert f"| {np.mean(losses):.4g} ± {np.std(losses, ddof=1):.2g} |" in out
 
 

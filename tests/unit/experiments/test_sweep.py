@@ -86,8 +86,8 @@ def test_a_task_without_accuracy_reports_its_loss(hierfl: Run, tree: Path) -> No
     assert (code, err) == (0, "")
     rows = json.loads(Path("out/table.json").read_text())
     assert [row["accuracy"] for row in rows] == [None, None]
-    assert f"1/2  algorithm.lr=0.001: loss {rows[0]['loss']:.4g}" in out
-    assert "Final loss on the test set" in out and "| algorithm.lr | loss | MB |" in out
+    assert f"1/2  algorithm.lr=0.001: mse {rows[0]['mse']:.4g}" in out
+    assert "Final loss on the test set" in out and "| algorithm.lr | loss | mse | MB |" in out
 
 
 @pytest.mark.slow
