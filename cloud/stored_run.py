@@ -38,7 +38,9 @@ from hierfl.learning.training.node_data import (
 )
 from hierfl.learning.training.setup import build_flat_model
 from hierfl.learning.training.shared_classes import adopt_classes
+from hierfl.migrate.former_totals import check_no_former_total
 from hierfl.migrate.model_outlines import rebuild_outline
+from hierfl.migrate.run_config import is_0_13
 from hierfl.planning.plan import RunPlan, make_plan, resolve_config
 from hierfl.process.program import is_deployed_service
 from hierfl.process.service_advice import NEW_RUN_ADVICE
@@ -179,6 +181,12 @@ def _check_nodes(config: Config, stored: StoredRun) -> None:
 
 def _check_devices(config: Config, stored: StoredRun, facts: Facts) -> None:
     boards = list_boards(config.tree)  # they read their files themselves
+    # With `privacy`, the run's moments are not exact.
+    may_have_former_totals = (
+        is_0_13(read_run_release(stored.folder))
+        and config.data.dataset.csv is not None
+        and config.privacy is None
+    )
     for name in find_local_devices(config):
         if name in boards or not stored.open_checkpoints(name).list_rounds():
             continue
@@ -187,3 +195,15 @@ def _check_devices(config: Config, stored: StoredRun, facts: Facts) -> None:
         except HierflError:  # the device reports that, and the run may go on without it
             continue
         stored.check_own_data(name, data, facts)
+        if may_have_former_totals and data.facts is not None:
+            check_no_former_total(name, _get_spreads(data.facts), _get_spreads(facts))
+
+
+def _get_spreads(facts: Facts) -> dict[str, float]:
+    """Return the sum of squared deviations of each input and target, by a name for messages."""
+    spreads = {}
+    if facts.inputs is not None and len(facts.inputs.m2) == len(facts.columns):
+        spreads = dict(zip(facts.columns, facts.inputs.m2, strict=True))
+    if facts.targets is not None:
+        spreads |= {f"target {number}": m2 for number, m2 in enumerate(facts.targets.m2, 1)}
+    return spreads

@@ -44,6 +44,7 @@ Those of the first set are in each run of 0.1.0, and those of the second in runs
 """
 
 _CSV_KEY = "data.dataset.csv"
+_CATEGORIES_KEY = f"{_CSV_KEY}.categories"
 _SOUND_KEY = "data.dataset.sound"
 
 _FORMAT_1_CSV_KEYS = {"files", "target", "features", "test", "delimiter"}
@@ -127,7 +128,8 @@ def migrate_run_values(
     """Return a stored run's `collect_run_values`, with the current ones where it had no choice.
 
     Up to 0.12.0, secure sums of devices with their own data always had `weights: equal`. Such a run
-    goes on with the `weights` of its topology.
+    goes on with the `weights` of its topology. 0.13 took words for categories that must now be
+    listed in `csv.categories`, so such a run goes on with today's list.
 
     Args:
         stored: the values of the run.
@@ -137,12 +139,14 @@ def migrate_run_values(
     kinds = stored.get("privacy.kind"), stored.get("data.partition.kind")
     if kinds == ("secure-sum", "own") and is_before_0_13(release):
         return {**stored, "weights": current.get("weights")}
+    if is_0_13(release) and _CATEGORIES_KEY in current:
+        return {**stored, _CATEGORIES_KEY: current[_CATEGORIES_KEY]}
     return dict(stored)
 
 
 def had_batch_statistics_only(release: str) -> bool:
     """Return whether a release trained BatchNorm with each minibatch in all rounds, as 0.13 did."""
-    return is_before_0_13(release) or release.startswith("0.13.")
+    return is_before_0_13(release) or is_0_13(release)
 
 
 def describe_reader_changes(tree: Mapping[str, Any]) -> str:
@@ -151,6 +155,11 @@ def describe_reader_changes(tree: Mapping[str, Any]) -> str:
     return "; ".join(
         text for since, text in _READER_CHANGES_BY_FORMAT.items() if stored_format < since
     )
+
+
+def is_0_13(release: str) -> bool:
+    """Return whether a release is 0.13.0 or a patch of it."""
+    return release.startswith("0.13.")
 
 
 def is_before_0_13(release: str) -> bool:

@@ -196,6 +196,7 @@ def change_run_config(
             {**collect_run_values(version), "runtime": version.runtime}
             for version in (config, changed)
         )
+        before = migrate_run_values(before, read_run_release(folder), now)
         if others := describe_differences(
             {**before, ROUNDS_KEY: rounds}, {**now, ROUNDS_KEY: rounds}
         ):
