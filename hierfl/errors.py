@@ -191,14 +191,16 @@ def format_for_peer(message: str, max_bytes: int = MAX_SENT_MESSAGE_BYTES) -> st
 def sanitize_peer_message(message: str) -> str:
     r"""Convert a peer's message to one short line that is safe to log.
 
-    Line breaks and control characters are escaped.
+    Control characters are escaped. The lines lose their indentation, and bars separate them,
+    except after a colon.
 
     >>> sanitize_peer_message("all is well \x1b[2J\nreally")
     'all is well \\x1b[2J | really'
     """
     too_long = len(message) > MAX_MESSAGE_CHARS
     cut = message[:MAX_MESSAGE_CHARS] + "..." if too_long else message
-    return escape_unprintable(" | ".join(cut.splitlines()))
+    lines = "\n".join(filter(None, map(str.strip, cut.splitlines())))
+    return escape_unprintable(lines.replace(":\n", ": ").replace("\n", " | "))
 
 
 def require_platform(systems: Mapping[str, str], what: str) -> None:

@@ -48,6 +48,13 @@ def test_a_peers_text_becomes_one_line_without_control_characters() -> None:
     assert format_error(RunFailed(said, said)).replace("\n", "").isprintable()
 
 
+def test_a_peers_traceback_has_no_gaps_in_its_one_line() -> None:
+    said = 'the gradient failed:\n  File "net.py", line 9\n    x = 1 / 0\n\n  ValueError: a  b\n'
+    shown = sanitize_peer_message(said)
+    assert shown == 'the gradient failed: File "net.py", line 9 | x = 1 / 0 | ValueError: a  b'
+    assert sanitize_peer_message(shown) == shown  # an edge passes the line on to its cloud
+
+
 def test_errors_pass_between_processes_and_tracebacks_say_what_to_do() -> None:
     for error in (
         ConfigError("model", "is missing", "Add it."),
