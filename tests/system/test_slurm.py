@@ -13,6 +13,7 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -74,9 +75,14 @@ class Job:
 
     def is_over(self) -> bool:
         """Whether it has ended. Slurm would let it wait for two minutes after a requeue."""
-        if self.told("Reason") == ["BeginTime"]:
+        if self.told("Reason") == ["BeginTime"] and self._can_start_again():
             subprocess.run(["scontrol", "update", f"job={self.number}", "StartTime=now"])
         return {*self.told("JobState")} <= {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT"}
+
+    def _can_start_again(self) -> bool:
+        """Slurm kills a job that starts in the second of its requeue: its credential is revoked."""
+        (requeued_at,) = map(datetime.fromisoformat, self.told("SubmitTime"))
+        return datetime.now() - requeued_at > timedelta(seconds=2)
 
     def ends_with(self, code: int) -> str:
         wait_until(self.is_over, LIMIT_S)
