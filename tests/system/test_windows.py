@@ -154,13 +154,14 @@ def test_a_process_per_node(folder: Path, installed: str) -> None:
 
 
 def test_ctrl_c_ends_a_node_that_waits(folder: Path, installed: str) -> None:
-    """Python for Windows does not interrupt a main thread that waits for another one."""
+    """Not every Python for Windows interrupts a main thread that waits for another one."""
     program = (
         "import signal, threading\n"
         "from hierfl.process.interrupts import install_interrupt_handlers\n"
         "install_interrupt_handlers()\n"
         "threading.Timer(0.1, signal.raise_signal, [signal.SIGINT]).start()\n"
-        "threading.Event().wait()\n"
+        "try: threading.Event().wait()\n"
+        "except KeyboardInterrupt: raise SystemExit(130)\n"  # as every command does
     )
     with started([*PYTHON, "-c", program], folder / "log", PYTHONPATH=installed) as process:
         assert process.wait(LIMIT_S) == 130
