@@ -10,6 +10,7 @@ from pathlib import Path
 from hierfl.errors import HierflError
 from hierfl.file_names import RunFiles
 from hierfl.quoting import escape_unprintable
+from hierfl.records.metrics import MAIN_METRICS
 from hierfl.records.run_models import list_runs
 from hierfl.report.run_changes import RunChange, describe_run_changes
 from hierfl.report.sections import format_column_label, list_metric_columns
@@ -46,9 +47,9 @@ class SeriesRun:
         return self._list_score_metrics()[0]
 
     def _list_score_metrics(self) -> list[str]:
-        """Return the main metric, or else the first metrics of an app's own evaluation."""
+        """Return the main metric, followed by others if an app has its own names for them."""
         columns = list_metric_columns([self.result]) or [self.result.main_metric]
-        if self.result.config.app is None or columns[0] != "train_loss":
+        if self.result.config.app is None or columns[0] in (*MAIN_METRICS, "loss"):
             return columns[:1]
         return [name for name in columns if not name.startswith("train_")][
             :MAX_APP_SCORES

@@ -49,4 +49,4 @@ def test_an_apps_runs_are_listed_with_its_evaluation(tmp_path) -> None:
     write_file(run / "metrics.jsonl", f"{json.dumps(row)}\n")
     write_file(run / "summary.json", json.dumps({"rounds": 1, "bytes": row["bytes"]}))
     (listed,) = read_rows("\n".join(format_series(tmp_path)))
-    assert listed[2] == "eval_loss 0.2500, eval_acc 0.9000"
+    assert listed[2] == "eval_acc 0.9000, eval_loss 0.2500"
