@@ -126,7 +126,7 @@ def test_there_must_be_something_to_choose_by(hierfl: Run, tree: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_task_without_accuracy_is_tuned_by_its_loss_and_infinity_is_the_worst(
+def test_a_task_without_accuracy_is_tuned_by_its_r2_and_infinity_is_the_worst(
     hierfl: Run, tree: Path
 ) -> None:
     Path("far.py").write_text(FAR)
@@ -152,7 +152,9 @@ def test_a_task_without_accuracy_is_tuned_by_its_loss_and_infinity_is_the_worst(
     ranking = json.loads(Path("out/tune.json").read_text())["rungs"][0]["ranking"]
     first, second, last = (line["loss"] for line in ranking)
     assert first <= second and last is None
-    assert f"loss {first:.4g}  algorithm.lr=" in out and "loss -  algorithm.lr=1e20" in out
+    assert ranking[0]["r2"] >= ranking[1]["r2"]
+    assert f"r2 {ranking[0]['r2']:.4g}  algorithm.lr=" in out
+    assert f"r2 {ranking[2]['r2']:.4g}  algorithm.lr=1e20" in out
 
 
 @dataclass(frozen=True)
