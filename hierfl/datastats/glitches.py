@@ -46,7 +46,7 @@ MAX_CLASSES = 32
 
 
 @dataclass(frozen=True)
-class Bulk:
+class ColumnBulk:
     """The lowest value, the median and the highest value of a column without its far values."""
 
     low: float
@@ -58,7 +58,7 @@ class Bulk:
         return np.asarray((values < self.low) | (values > self.high))
 
 
-def find_bulk(column: Array, witnesses: Array) -> Bulk | None:
+def find_bulk(column: Array, witnesses: Array) -> ColumnBulk | None:
     """Return the bulk of a column that has glitches; None if it has none.
 
     Args:
@@ -67,7 +67,7 @@ def find_bulk(column: Array, witnesses: Array) -> Bulk | None:
             and the inputs for a target.
 
     >>> find_bulk(np.array([*range(101), 1e6]), np.zeros((102, 0)))
-    Bulk(low=0.0, median=50.0, high=100.0)
+    ColumnBulk(low=0.0, median=50.0, high=100.0)
     """
     column = column.astype(np.float64)
     count = witnesses.shape[1]
@@ -78,7 +78,7 @@ def find_bulk(column: Array, witnesses: Array) -> Bulk | None:
     return None
 
 
-def _iter_bulks(values: Array) -> Iterator[tuple[Bulk, float]]:
+def _iter_bulks(values: Array) -> Iterator[tuple[ColumnBulk, float]]:
     """Yield each bulk that a wide gap parts from a few values, with the gap; the smallest first."""
     count = len(values)
     most = min(max(FEW_GLITCHES, int(MAX_GLITCH_SHARE * count)), count // 4)
@@ -93,7 +93,7 @@ def _iter_bulks(values: Array) -> Iterator[tuple[Bulk, float]]:
     distances = np.sort(np.abs(values[values != median] - median))
     # A constant has no spread, so its own size is the measure; 0 has no size.
     if len(distances) <= most and distances[0] > MAX_GAP * abs(median) > 0:
-        yield Bulk(median, median, median), float(distances[0] / abs(median))
+        yield ColumnBulk(median, median, median), float(distances[0] / abs(median))
     cuts = np.flatnonzero(distances[1:] > MIN_GAP * distances[:-1]) + 1
     for cut in cuts[cuts >= len(distances) - most].tolist():
         near, far = distances[:cut], distances[cut:]
@@ -105,7 +105,7 @@ def _iter_bulks(values: Array) -> Iterator[tuple[Bulk, float]]:
             needed = MAX_GAP
         gap = float(far[0] / near[-1])
         if gap > needed and np.square(far).sum() > HARMLESS_VARIANCE * np.square(near).sum():
-            yield Bulk(float(kept.min()), median, float(kept.max())), gap
+            yield ColumnBulk(float(kept.min()), median, float(kept.max())), gap
 
 
 def _shows_event(witness: Array, column: Array, is_far: Array, gap: float, count: int) -> bool:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hierfl.datastats.glitches import Bulk
+from hierfl.datastats.glitches import ColumnBulk
 from hierfl.datastats.name_matching import format_spelling_warning, group_similar_names
 from hierfl.datastats.wild_values import split_off_isolated_values
 from hierfl.numerics.buffers import Array
@@ -47,7 +47,7 @@ def hold_isolated_values() -> Iterator[None]:
             warn_once_per_folder(found.path, found.warning)
 
 
-def drop_isolated_values(column: str, bulk: Bulk) -> None:
+def drop_isolated_values(column: str, bulk: ColumnBulk) -> None:
     """Drop the held warnings about a column's glitches, since these have their own warning."""
     if held := _HELD.get():
         held[:] = [

@@ -16,7 +16,7 @@ import torch
 
 from hierfl.config import Config
 from hierfl.datastats.facts import Facts
-from hierfl.datastats.glitches import MIN_GAP, Bulk, find_bulk
+from hierfl.datastats.glitches import MIN_GAP, ColumnBulk, find_bulk
 from hierfl.datastats.mismatches import name_numeric_targets
 from hierfl.datastats.profile import MAX_PROFILED_COLUMNS
 from hierfl.findings import Finding
@@ -34,10 +34,10 @@ Place = tuple[int, int]
 
 
 @dataclass(frozen=True)
-class Glitches:
+class GlitchColumns:
     """The bulk and the name of each column that has glitches."""
 
-    bulks: Mapping[Place, Bulk] = field(default_factory=dict)
+    bulks: Mapping[Place, ColumnBulk] = field(default_factory=dict)
     names: Mapping[Place, str] = field(default_factory=dict)
 
     def repair(self, samples: SampleSet) -> SampleSet:
@@ -55,25 +55,25 @@ class Glitches:
             column[bulk.find_outside(column)] = bulk.median
         return _replace_rows(samples, repaired)
 
-    def keep_unknown(self, test: SampleSet, train: SampleSet) -> Glitches:
+    def keep_unknown(self, test: SampleSet, train: SampleSet) -> GlitchColumns:
         """Return those of a test set's glitches that are also far from the training samples.
 
         A small test set can have a single one of the events that the model has learnt.
         """
         if not isinstance(train, TensorSamples | WindowSamples):
-            return Glitches()
+            return GlitchColumns()
         bulks = {}
         for place, bulk in self.bulks.items():
             known = _get_column(_get_rows(train), place).astype(np.float64)
             reach = MIN_GAP * np.nanmax(np.abs(known - bulk.median), initial=0)
             low, high = min(bulk.low, bulk.median - reach), max(bulk.high, bulk.median + reach)
-            widened = Bulk(low, bulk.median, high)
+            widened = ColumnBulk(low, bulk.median, high)
             if widened.find_outside(_get_column(_get_rows(test), place)).any():
                 bulks[place] = widened
-        return Glitches(bulks, self.names)
+        return GlitchColumns(bulks, self.names)
 
 
-def find_glitches(config: Config, facts: Facts, samples: SampleSet) -> Glitches:
+def find_glitches(config: Config, facts: Facts, samples: SampleSet) -> GlitchColumns:
     """Find the glitches in readings that are in memory and are standardized.
 
     Args:
@@ -86,22 +86,22 @@ def find_glitches(config: Config, facts: Facts, samples: SampleSet) -> Glitches:
     # moments come from histograms, and each gradient is clipped, so a glitch does no harm there.
     has_private_samples = config.is_noisy and config.data.is_own
     if config.data.glitches == "kept" or has_private_samples or config.data.dataset.sound:
-        return Glitches()
+        return GlitchColumns()
     if facts.inputs is None or not isinstance(rows, TensorSamples) or len(rows.tensors) > 2:
-        return Glitches()
+        return GlitchColumns()
     inputs = name_stored_inputs(facts, rows, most=rows.tensors[INPUTS].shape[-1])
     if not inputs and not facts.columns:
-        return Glitches()
+        return GlitchColumns()
     names = {(INPUTS, at): name for at, name in inputs.items()}
     if facts.targets is not None:
         names |= {(TARGETS, at): name for at, name in name_numeric_targets(config, facts).items()}
     is_forecast = isinstance(samples, WindowSamples) and samples.horizon > 0
     witnesses = _list_witnesses(rows, facts, is_forecast)
     found = {place: find_bulk(_get_column(rows, place), witnesses[place[0]]) for place in names}
-    return Glitches({place: bulk for place, bulk in found.items() if bulk}, names)
+    return GlitchColumns({place: bulk for place, bulk in found.items() if bulk}, names)
 
 
-def describe_glitches(*found: Glitches) -> list[Finding]:
+def describe_glitches(*found: GlitchColumns) -> list[Finding]:
     """Return a warning that names the columns with glitches, but none of their values."""
     names = dict.fromkeys(one.names[place] for one in found for place in one.bulks)
     if not names:
@@ -114,7 +114,7 @@ def describe_glitches(*found: Glitches) -> list[Finding]:
 
 
 def restore_glitches(samples: SampleSet) -> SampleSet:
-    """Return samples, prepared or not, with the values that `Glitches.repair` has replaced."""
+    """Return samples, prepared or not, with the values that `GlitchColumns.repair` has replaced."""
     if isinstance(samples, PreparedSamples):
         prepared = copy(samples)
         prepared.samples = restore_glitches(samples.samples)

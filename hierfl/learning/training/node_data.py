@@ -38,7 +38,7 @@ from hierfl.learning.data.constant_features import (
 from hierfl.learning.data.dataset_classes import add_numbering, match_dataset_classes
 from hierfl.learning.data.datasets import choose_loader_batch_size
 from hierfl.learning.data.fingerprints import hash_samples
-from hierfl.learning.data.glitch_repair import Glitches, describe_glitches, find_glitches
+from hierfl.learning.data.glitch_repair import GlitchColumns, describe_glitches, find_glitches
 from hierfl.learning.data.identities import Hashes, is_augmented
 from hierfl.learning.data.image_tensors import is_channels_last
 from hierfl.learning.data.loader_results import convert_loader_results
@@ -721,7 +721,7 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
 
 def _summarize_splits(
     config: Config, task: Task, data: Data, train: SampleSet, only_evaluates: bool
-) -> tuple[Facts, Glitches, Data, SampleSet | None]:
+) -> tuple[Facts, GlitchColumns, Data, SampleSet | None]:
     """Return the facts without glitches, those of `train`, data with remarks, and the test set.
 
     The glitches of the test set are repaired already.
@@ -732,7 +732,7 @@ def _summarize_splits(
     (facts, *other_facts), target_warnings = summarize_samples(task, data, splits, moments)
     # A test set for alarms has far values on purpose.
     repairs_test = not isinstance(task, Reconstruction) and facts.target_shape is not None
-    glitches = test_glitches = Glitches()
+    glitches = test_glitches = GlitchColumns()
     if repairs_test or not only_evaluates:
         glitches = find_glitches(config, facts, train)
     if glitches.bulks:
