@@ -14,6 +14,14 @@ from hierfl.config import Config
 from hierfl.config.conflicts import ALL_CONFLICTS
 from hierfl.config.features import RunSetup, get_built_in_traits
 from hierfl.config.schema import CHECKS_CONFLICTS
+from tests.support.suite.expected_warnings import (
+    ABSENT_NODES,
+    NO_TIME_COLUMN,
+    UNCOVERED_CLASS,
+    UNUSUAL_PRIVATE_DATA,
+    WORSE_THAN_LAST_MODEL,
+    allow_warnings,
+)
 
 Choice = tuple[str, str]
 """The name of a feature, and one of its values."""
@@ -177,6 +185,19 @@ FEATURES = {
     "forecast": Feature({"off": {}, "on": {"model": {"forecaster": {}}}}, is_narrow=True),
     "alarms": Feature({"off": {}, "on": {"evaluate.false_alarms": FALSE_ALARMS}}, is_narrow=True),
 }
+
+ALLOW_WARNINGS_OF_FEATURES = allow_warnings(
+    ABSENT_NODES,  # with `mobility`, an edge may have no device
+    "had little say",  # late ballots, with a majority vote or in a short run
+    NO_TIME_COLUMN,  # `missing` in a table without times
+    UNCOVERED_CLASS,  # a device may hold out none of its few recordings of a class
+    UNUSUAL_PRIVATE_DATA,  # with `privacy`, in place of a remark on missing values
+    "it leaves out .* of its rows",  # `missing` with `window`, or in a reconstruction
+    "omit the windows with a change of class",  # recordings, whose class changes every six rows
+    "have not changed.* step_sizes",  # `forecast` in the short run of `start_from`
+    "lowered to the cloud's 1 edge",  # `strategy` with `regions`
+    WORSE_THAN_LAST_MODEL,  # `repeat`
+)
 
 
 def parse_choices(text: str) -> Pair:

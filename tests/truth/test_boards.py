@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,7 +18,7 @@ from tests.support.boards.boards import BEST_COMMAND, hierfl_micro
 from tests.truth import properties
 from tests.truth.answers import predict_with_command
 from tests.truth.features import make_plain_case, parse_choices
-from tests.truth.federation import Launchers, Trained, train
+from tests.truth.federation import Trained, train
 from tests.truth.problems import COLUMNS, NEW, Problem, make_other_notation
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -34,12 +33,6 @@ model = hierfl_micro.load_model()
 for line in open("new.jsonl"):
     print(json.dumps(model.predict(json.loads(line))))
 """
-
-
-@pytest.fixture(scope="module")
-def launchers():
-    with ExitStack() as stack:
-        yield Launchers(stack)
 
 
 def make_problem(choices: str, is_noise: bool = False) -> Problem:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-from contextlib import ExitStack
 from functools import cache
 from itertools import combinations, product
 
@@ -17,17 +15,13 @@ from hierfl.learning.training.node_data import load_all_node_data
 from hierfl.learning.training.setup import make_trainer
 from hierfl.planning.plan import resolve_config
 from tests.support.suite.expected_warnings import (
-    ABSENT_NODES,
     NO_BETTER_THAN_BASELINE,
-    NO_TIME_COLUMN,
-    UNCOVERED_CLASS,
-    UNUSUAL_PRIVATE_DATA,
-    WORSE_THAN_LAST_MODEL,
     allow_warnings,
 )
 from tests.truth import properties
 from tests.truth.covering import build_covering_array
 from tests.truth.features import (
+    ALLOW_WARNINGS_OF_FEATURES,
     FEATURES,
     REFUSED,
     depends_on_clock,
@@ -37,9 +31,8 @@ from tests.truth.features import (
     parse_choices,
     remove_processes,
 )
-from tests.truth.federation import Launchers, make_topology, train
+from tests.truth.federation import make_topology, train
 from tests.truth.problems import Problem, make_other_notation
-from tests.truth.seeded_noise import PROCESS_FOLDER, seed_noise
 
 CASES = build_covering_array()
 
@@ -56,33 +49,7 @@ QUICK_CHOICES = (
 QUICK_CASES = [make_plain_case(parse_choices(text)) for text in QUICK_CHOICES]
 """A few cases in which each feature appears; `make test` runs those without processes."""
 
-ALLOW_WARNINGS_OF_FEATURES = allow_warnings(
-    ABSENT_NODES,  # with `mobility`, an edge may have no device
-    "had little say",  # late ballots, with a majority vote or in a short run
-    NO_TIME_COLUMN,  # `missing` in a table without times
-    UNCOVERED_CLASS,  # a device may hold out none of its few recordings of a class
-    UNUSUAL_PRIVATE_DATA,  # with `privacy`, in place of a remark on missing values
-    "it leaves out .* of its rows",  # `missing` with `window`, or in a reconstruction
-    "omit the windows with a change of class",  # recordings, whose class changes every six rows
-    "have not changed.* step_sizes",  # `forecast` in the short run of `start_from`
-    "lowered to the cloud's 1 edge",  # `strategy` with `regions`
-    WORSE_THAN_LAST_MODEL,  # `repeat`
-)
-
-
-@pytest.fixture(scope="module")
-def launchers():
-    with ExitStack() as stack:
-        yield Launchers(stack)
-
-
-@pytest.fixture(autouse=True)
-def isolate_runs(tmp_path, monkeypatch):
-    """Keep an encoder's vectors out of the user's cache, seed noise, do not wait for the disk."""
-    seed_noise(monkeypatch)
-    monkeypatch.setenv("PYTHONPATH", str(PROCESS_FOLDER), prepend=os.pathsep)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(os, "fsync", lambda descriptor: None)
+pytestmark = pytest.mark.usefixtures("isolate_runs")
 
 
 @pytest.fixture(autouse=True)
