@@ -184,6 +184,25 @@ def test_a_wide_table_is_repaired(tmp_path):
     assert deviation == pytest.approx(np.delete(table[:, 299], 9).std(), rel=0.05)
 
 
+@pytest.mark.parametrize("save", [np.savez, np.savez_compressed])
+@pytest.mark.parametrize(("dtype", "shape"), [("f8", (-1, 2)), ("i4", (-1, 2)), ("f4", (-1, 3, 2))])
+def test_arrays_in_files_are_repaired(tmp_path, save, dtype, shape):
+    table = (draw_table(0) * 100).astype(dtype)
+    clean = StandardScaler().fit(table)
+    table[50, 0] = table[300, 2] = 2**30
+    inputs = table[:, :2].reshape(shape)
+    targets = table[:: len(table) // len(inputs), 2].astype("f4")
+    (tmp_path / "a").mkdir()
+    for name, rows in (("1", slice(20)), ("2", slice(20, None))):
+        save(tmp_path / "a" / name, x=inputs[rows], y=targets[rows])
+    node = load_node_data(make_config(make_topology(tmp_path, {"dataset": {"npz": {}}})), "a")
+    assert node.facts.deviation == pytest.approx(clean.scale_[:2], rel=0.02)
+    assert node.facts.targets.deviation() == pytest.approx(clean.scale_[2:], rel=0.1)
+    splits = (node.train, node.test)
+    assert all(part.max() < 5000 for one in splits for part in one.get_batch(slice(None)))
+    assert max(restore_glitches(one).get_batch(slice(None))[0].max() for one in splits) == 2**30
+
+
 def test_the_split_and_the_alarms_know_the_values_in_the_file(tmp_path):
     table = draw_table(0)
     table[::60, 0] = 2**20

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from copy import copy
 from pathlib import Path
 from typing import override
@@ -30,6 +31,9 @@ class ArrayFileSamples(SampleSet):
         DataError: if rows of two files have different shapes or types.
     """
 
+    repair_batch: Callable[[Sequence[torch.Tensor]], None] | None = None
+    """Replaces the glitches in the tensors of each batch, since the files stay as they are."""
+
     def __init__(
         self,
         parts: Sequence[tuple[FileArray, ...]],
@@ -55,6 +59,11 @@ class ArrayFileSamples(SampleSet):
     @override
     def get_batch(self, where: torch.Tensor | slice) -> Batch:
         """Return some rows as (inputs, targets), or the inputs alone without targets."""
+        leaves = self.read_tensors(where)
+        return tuple(leaves) if len(leaves) > 1 else leaves[0]
+
+    def read_tensors(self, where: torch.Tensor | slice) -> list[torch.Tensor]:
+        """Return a copy of some rows of each array, [k, ...]."""
         files, rows = self._locate_rows(where)
         leaves = []
         for place, dtype in enumerate(self._dtypes):
@@ -63,7 +72,13 @@ class ArrayFileSamples(SampleSet):
                 values[files == file] = self._parts[file][place][rows[files == file]]
             leaf = torch.from_numpy(values)
             leaves.append(leaf if self._keeps_float64 and not place else to_storage_dtype(leaf))
-        return tuple(leaves) if len(leaves) > 1 else leaves[0]
+        if self.repair_batch is not None:
+            self.repair_batch(leaves)
+        return leaves
+
+    def count_values(self) -> int:
+        """Return the number of values in the rows of all arrays."""
+        return len(self) * sum(math.prod(array.shape[1:]) for array in self._parts[0])
 
     @override
     def take_subset(self, indices: torch.Tensor) -> ArrayFileSamples:
