@@ -340,27 +340,39 @@ class BoardGateway:
 
     def _serve_board(self, name: str, loop: LinkLoop) -> None:
         model_hashes: dict[int | None, str] = {}
-        slot = self._listener.slots[name]
         while not self._is_stopped:
-            connection, hello = slot.wait_for_board()
-            delay = RETRY_DELAY_S
-            try:
-                session = BoardSession(
-                    self._config, hello, connection, self._state_folder, loop, model_hashes
-                )
-                if self._waits_for_runs and not session.wait_for_run(slot.has_board):
-                    continue
-                with self._in_run[name]:
-                    session.run(lambda: self._is_stopped)
-            except (BoardFailed, ConfigError, DataError, PeerRefused, RunAlreadyFinished) as error:
-                text = format_error(error) if isinstance(error, HierflError) else str(error)
-                log.error("%s takes no part: %s", name, text.removeprefix("error: "))
-                connection.refuse(text.removeprefix("error: "))
-                delay = FAILURE_DELAY_S
-            except (BoardLost, HierflError) as error:
-                log.warning("%s has left the run: %s", name, error)
-            except Exception:  # one board must not end the others' run
-                log.exception("the gateway has failed for %s", name)
-                delay = FAILURE_DELAY_S
-            connection.end()
-            time.sleep(delay)
+            # After a broken pipe, Python leaves the error in OpenSSL's queue of that thread, whose
+            # reads then fail on any later connection (CPython's issue 148594).
+            thread = threading.Thread(
+                target=self._serve_connection, args=[name, loop, model_hashes], daemon=True
+            )
+            thread.start()
+            thread.join()
+
+    def _serve_connection(
+        self, name: str, loop: LinkLoop, model_hashes: dict[int | None, str]
+    ) -> None:
+        """Wait for a board's next connection, and serve the board until that connection ends."""
+        slot = self._listener.slots[name]
+        connection, hello = slot.wait_for_board()
+        delay = RETRY_DELAY_S
+        try:
+            session = BoardSession(
+                self._config, hello, connection, self._state_folder, loop, model_hashes
+            )
+            if self._waits_for_runs and not session.wait_for_run(slot.has_board):
+                return
+            with self._in_run[name]:
+                session.run(lambda: self._is_stopped)
+        except (BoardFailed, ConfigError, DataError, PeerRefused, RunAlreadyFinished) as error:
+            text = format_error(error) if isinstance(error, HierflError) else str(error)
+            log.error("%s takes no part: %s", name, text.removeprefix("error: "))
+            connection.refuse(text.removeprefix("error: "))
+            delay = FAILURE_DELAY_S
+        except (BoardLost, HierflError) as error:
+            log.warning("%s has left the run: %s", name, error)
+        except Exception:  # one board must not end the others' run
+            log.exception("the gateway has failed for %s", name)
+            delay = FAILURE_DELAY_S
+        connection.end()
+        time.sleep(delay)

@@ -29,6 +29,7 @@ from hierfl.clients.micro.frames import (
     MessageKind,
     count_frame_bytes,
 )
+from hierfl.clients.micro.gateway import BoardGateway, BoardSession
 from hierfl.clients.micro.listener import BoardListener
 from hierfl.clients.micro.trainer import BoardTrainer
 from hierfl.codecs import Sign
@@ -304,6 +305,33 @@ def test_wrong_certificates_are_refused_on_both_sides(tmp_path: Path) -> None:
         Path("key.pem").write_bytes((tmp_path / "other/b-1.key").read_bytes())
         with pytest.raises(OSError, match=r"(?i)alert|reset|gone"), ExitStack() as stack:
             receive_frame(settings, stack)
+
+
+def test_a_board_with_tls_is_served_again_after_a_broken_pipe(tmp_path: Path, monkeypatch) -> None:
+    outcomes = []
+
+    def serve(session, is_stopped):
+        connection = session._connection
+        if not outcomes:  # the next write fails as it does after the board's reset
+            socket.socket.shutdown(connection._socket, socket.SHUT_WR)
+        try:
+            reply = connection.request(MessageKind.HELLO, listener_module.GREETING, 60)
+            outcomes.append(json.loads(reply)["name"])
+        except BoardLost as error:
+            outcomes.append(str(error))
+
+    monkeypatch.setattr(BoardSession, "run", serve)
+    with listen(tmp_path, security={"certs": str(tmp_path / "certs")}) as (config, listener):
+        listener.close()
+        gateway = BoardGateway(config, "shed", tmp_path / "state")
+        gateway.start()
+        with start_client("hierfl_micro.train()") as board:
+            try:
+                wait_until(lambda: len(outcomes) > 1)
+            finally:
+                board.kill()
+                gateway.stop()
+    assert "Broken pipe" in outcomes[0] and outcomes[1] == "b-1"
 
 
 def start_client(code: str) -> subprocess.Popen[str]:
