@@ -69,11 +69,18 @@ After=shutdown.target
 """
 """Stops all services as a reboot does, but not systemd, which would go on to unmount disks."""
 
-LIBRARIES = """
-[Manager]
-DefaultEnvironment=LD_LIBRARY_PATH=/srv/python/lib
+LIBRARY_VARIABLES = {"LD_LIBRARY_PATH": "/srv/python/lib"} | {
+    name: value for name, value in os.environ.items() if name.startswith("OPENBLAS_")
+}
+"""Services find the interpreter's own library, rather than one that Debian has installed.
+
+Their OpenBLAS takes the CPU for the same kind as the tests' does, or else the hashes would differ.
 """
-"""Where services find the interpreter's own library, rather than one that Debian has installed."""
+
+LIBRARIES = f"""
+[Manager]
+DefaultEnvironment={" ".join(f"{name}={value}" for name, value in LIBRARY_VARIABLES.items())}
+"""
 
 INTERPRETER = f"/srv/python/bin/{Path(sys.executable).resolve().name}"
 IMAGE_PATH = "/srv/hierfl:/srv/packages"
@@ -473,8 +480,8 @@ def _start_lab_parent() -> Path:
     environment = {
         "PATH": os.environ["PATH"],
         "PYTHONPATH": IMAGE_PATH,
-        "LD_LIBRARY_PATH": "/srv/python/lib",
         "FLWR_TELEMETRY_ENABLED": "0",
+        **LIBRARY_VARIABLES,
     }
     (folder / "warm").mkdir()
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
