@@ -348,7 +348,7 @@ def wait_for_first_round(out: Path = OUT) -> None:
     wait_until(lambda: (out / "metrics.jsonl").exists() and metrics(out))
 
 
-def test_a_restarted_cloud_with_other_code_ends_the_run():
+def test_a_restarted_cloud_keeps_the_runs_code_after_an_edit():
     write_network(HERE, max_gradients=7)
     with started("run", "tree.yaml", "--out", str(OUT.resolve()), "--set", "restart=always") as run:
         wait_for_first_round()
@@ -356,8 +356,10 @@ def test_a_restarted_cloud_with_other_code_ends_the_run():
         narrow()
         (cloud,) = (pid for pid, text in nodes(OUT.resolve()).items() if "hierfl cloud" in text)
         os.kill(cloud, signal.SIGKILL)
-        assert MISMATCH in run.communicate(timeout=LIMIT_S)[1] and run.returncode == 2
-    assert metrics(OUT) == before
+        log = OUT / "logs" / "cloud.log"
+        wait_until(lambda: log.read_text().count(f"d = {3 * 16 + 17 * 10},") == 2)
+        assert run.poll() is None
+    assert metrics(OUT)[: len(before)] == before
 
 
 @pytest.mark.parametrize("options", ["", OWN_DATA])
