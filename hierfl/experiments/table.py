@@ -512,8 +512,9 @@ def _list_sweep_notes(
     title = f"{config.name}: {format_count(setting_count, 'setting')}."
     if not config.app:
         seeds = list_setting_values(trials, SEED) or [str(config.seed)]
-        metric = ACCURACY if columns.has_accuracy else LOSS
-        title += f" {_format_metric_note([metric], config, seeds)}"
+        metrics = [ACCURACY if columns.has_accuracy else LOSS]
+        metrics += [name for name in columns.extra if name != "wall_s"]
+        title += f" {_format_metric_note(metrics, config, seeds)}"
     notes = [title]
     if same:
         notes.append(f"All with {', '.join(same)}.")

@@ -87,7 +87,8 @@ def test_a_task_without_accuracy_reports_its_loss(hierfl: Run, tree: Path) -> No
     rows = json.loads(Path("out/table.json").read_text())
     assert [row["accuracy"] for row in rows] == [None, None]
     assert f"1/2  algorithm.lr=0.001: mse {rows[0]['mse']:.4g}" in out
-    assert "Final loss on the test set" in out and "| algorithm.lr | loss | mse | MB |" in out
+    assert "Final loss and mse on the test set" in out
+    assert "| algorithm.lr | loss | mse | MB |" in out
 
 
 @pytest.mark.slow
