@@ -108,12 +108,6 @@ class Coverage:
         return f" on only {self.devices:,} of {self.devices + self.missing:,} devices"
 
 
-def describe_coverage_gap(evaluated_on: object) -> str:
-    """Return `Coverage.describe_gap` for a record's value of `COVERAGE_KEY`, which may be None."""
-    coverage = Coverage.from_json(evaluated_on)
-    return coverage.describe_gap() if coverage else ""
-
-
 def is_same_group(first: Coverage | None, second: Coverage | None) -> bool:
     """Return whether two evaluations cover the same devices and samples.
 

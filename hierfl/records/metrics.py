@@ -16,7 +16,7 @@ from pydantic import Field
 
 from hierfl.migrate.run_results import migrate_metrics_line
 from hierfl.quoting import escape_unprintable
-from hierfl.records.coverage import describe_coverage_gap
+from hierfl.records.coverage import Coverage
 from hierfl.records.fields import parse_fields
 from hierfl.records.json_files import JsonRow, nan_to_none, read_record_lines
 from hierfl.typed_json import MAX_COUNT, FiniteNumber, JsonCount, NonNegativeNumber
@@ -170,7 +170,8 @@ class RoundMetrics:
     @property
     def coverage_gap(self) -> str:
         """The words that follow `figures` if these lack devices; otherwise ""."""
-        return describe_coverage_gap(self.evaluated_on)
+        coverage = Coverage.from_json(self.evaluated_on)
+        return coverage.describe_gap() if coverage else ""
 
     @property
     def missing_devices(self) -> int:
