@@ -345,6 +345,16 @@ def test_texts_images_and_arrays(monkeypatch: pytest.MonkeyPatch) -> None:
     }
 
 
+@pytest.mark.parametrize(
+    ("targets", "task"),
+    [([0.5, 2], "regression"), ([0.0, 1], "classification"), (["a", "b"], "classification")],
+)
+def test_arrays_whose_targets_have_fractions_get_a_regression(targets, task, monkeypatch) -> None:
+    Path("arrays").mkdir()
+    np.savez("arrays/all.npz", x=np.random.default_rng(1).random((20, 5)), y=targets * 10)
+    assert topology_of("arrays", monkeypatch=monkeypatch)["task"] == task
+
+
 @pytest.mark.parametrize("labelled", [True, False])
 def test_files_for_training_and_for_evaluation(
     labelled: bool, monkeypatch: pytest.MonkeyPatch

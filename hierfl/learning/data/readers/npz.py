@@ -29,8 +29,8 @@ from hierfl.limits import report_memory_error
 from hierfl.process.resources import read_available_memory
 from hierfl.tables.columns import encode_class_labels, exceeds_float32_precision
 
-_PRECISION_SAMPLE_ROWS = 1000
-"""About how many rows are sampled to decide whether the inputs need float64."""
+_SAMPLED_ROWS = 1000
+"""About how many rows show whether the inputs need float64, or the targets have fractions."""
 
 _MAX_UNCHECKED_BYTES = 1 << 24
 """The size in bytes up to which an array is unpacked without checking the available memory."""
@@ -73,10 +73,18 @@ class NpzReader(Reader):
     @classmethod
     @override
     def propose_settings(cls, found: FoundFiles) -> ReaderProposal:
-        """Propose the largest array of the first file as the inputs, the next one as the target."""
+        """Propose the largest array of the first file as the inputs, the next one as the target.
+
+        Targets with fractions are no classes, so they get a regression.
+        """
         names = iter(list_array_names(found.files[0]))
-        arrays = {"inputs": next(names, "x"), "target": next(names, None)}
-        return ReaderProposal(found.make_patterns(recursive=found.has_subfolders) | arrays)
+        inputs, target = next(names, "x"), next(names, None)
+        patterns = found.make_patterns(recursive=found.has_subfolders)
+        is_regression = not found.task and target and _has_fractions(found.files[0], target)
+        return ReaderProposal(
+            patterns | {"inputs": inputs, "target": target},
+            task="regression" if is_regression else None,
+        )
 
 
 def read_npz(settings: Npz, root: Path) -> Data:
@@ -110,11 +118,21 @@ def archive_error(file: Path) -> str:
         return error.message.removeprefix(f"{file}: ")
 
 
+def _has_fractions(file: Path, name: str) -> bool:
+    """Return whether an array has a number that is not whole, judged by its first rows."""
+    try:
+        (array,) = _read_arrays(file, (name,))
+    except DataError:  # such as names of classes; the run reports a real fault
+        return False
+    first_rows = array[:_SAMPLED_ROWS]
+    return array.dtype.kind == "f" and bool((np.floor(first_rows) < first_rows).any())
+
+
 def _needs_float64(inputs: FileArray) -> bool:
     """Return whether float32 is too coarse for vectors or series, judged by a sample of rows."""
     if inputs.dtype != np.float64 or inputs.ndim not in (2, 3) or not inputs.size:
         return False
-    sampled_rows = inputs[:: max(1, len(inputs) // _PRECISION_SAMPLE_ROWS)]
+    sampled_rows = inputs[:: max(1, len(inputs) // _SAMPLED_ROWS)]
     axes = tuple(range(inputs.ndim - 1))  # the last axis has the features
     return exceeds_float32_precision(sampled_rows.min(axes), sampled_rows.max(axes))
 
