@@ -64,7 +64,7 @@ def find_bulk(column: Array, witnesses: Array) -> ColumnBulk | None:
     Args:
         column: the values in the order of their rows, [n]; NaN is a missing value.
         witnesses: the columns in which a real event would show, [n, w]: the targets for an input,
-            and the inputs for a target.
+            and the inputs for a target. With [m, w], each row stands for a series of n / m values.
 
     >>> find_bulk(np.array([*range(101), 1e6]), np.zeros((102, 0)))
     ColumnBulk(low=0.0, median=50.0, high=100.0)
@@ -73,7 +73,8 @@ def find_bulk(column: Array, witnesses: Array) -> ColumnBulk | None:
     count = witnesses.shape[1]
     for bulk, gap in _iter_bulks(column[np.isfinite(column)]):
         is_far = bulk.find_outside(column)
-        if not any(_shows_event(witness, column, is_far, gap, count) for witness in witnesses.T):
+        by_value = (witness.repeat(len(column) // len(witness)) for witness in witnesses.T)
+        if not any(_shows_event(witness, column, is_far, gap, count) for witness in by_value):
             return bulk
     return None
 

@@ -101,6 +101,5 @@ def test_glitches_have_the_highest_scores_of_an_alarm(reader, tmp_path, launcher
     trained = train(problem, tmp_path / "runs", launchers)
     with_glitches = replace(trained, problem=problem.add_glitches())
     scores = predict_with_command(with_glitches, trained.model_path, "pi-1")
-    assert {*np.flatnonzero(scores > 1000 * np.median(scores))} == {
-        *problem.list_glitch_rows("pi-1")
-    }
+    far_rows = np.flatnonzero(scores > 1000 * np.median(scores))
+    assert [*far_rows] == [*problem.list_glitch_rows("pi-1")]

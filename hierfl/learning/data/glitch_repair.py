@@ -8,9 +8,11 @@ model is not involved: it gets new readings as they are, and can raise the alarm
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import numpy as np
 import torch
@@ -64,9 +66,19 @@ class GlitchColumns:
         return _replace_rows(samples, repaired)
 
     def _repair_tensors(self, tensors: Sequence[torch.Tensor]) -> None:
-        for place, bulk in self.bulks.items():
-            column = _get_column(tensors, place)
-            column[bulk.find_outside(column)] = bulk.median
+        for part, (positions, low, median, high) in self._bulks_by_part.items():
+            table = _get_table(tensors, part)
+            columns = table[:, positions]
+            np.copyto(columns, median, "unsafe", where=(columns < low) | (columns > high))
+            table[:, positions] = columns
+
+    @cached_property
+    def _bulks_by_part(self) -> dict[int, list[Array]]:
+        """The positions, lows, medians and highs, [k] each; a garbled row can hit all columns."""
+        rows = defaultdict(list)
+        for (part, position), bulk in self.bulks.items():
+            rows[part].append((position, bulk.low, bulk.median, bulk.high))
+        return {part: [*map(np.array, zip(*rows[part], strict=True))] for part in rows}
 
     def keep_unknown(self, test: SampleSet, train: SampleSet) -> GlitchColumns:
         """Return those of a test set's glitches that are also far from the training samples.
@@ -124,10 +136,20 @@ def describe_glitches(*found: GlitchColumns) -> list[Finding]:
     if not names:
         return []
     problem = (
-        f"a few values of {join_names([*names])} are far from all others: the scaling, the "
-        "training and the run's metrics take the column's median for them"
+        f"a few values of {join_names([*names])} are far from all others: the column's "
+        "median replaces them in the scaling, the training and the run's metrics"
     )
     return [Finding("glitches", problem, "If they are real, set data.glitches: kept")]
+
+
+def has_repairs(samples: SampleSet) -> bool:
+    """Return whether `GlitchColumns.repair` has made these samples, which may be prepared."""
+    if isinstance(samples, PreparedSamples):
+        return has_repairs(samples.samples)
+    rows = _get_rows(samples)
+    if isinstance(rows, ArrayFileSamples):
+        return rows.repair_batch is not None
+    return isinstance(rows, TensorSamples) and rows.unrepaired is not None
 
 
 def restore_glitches(samples: SampleSet) -> SampleSet:
@@ -158,16 +180,20 @@ def _list_witnesses(
     if is_forecast:  # the target is an input too, so only the next row can bear a reading out
         return {INPUTS: np.roll(targets, -1, 0), TARGETS: np.roll(inputs, 1, 0)}
     if inputs.ndim == 3:  # each sample is a series
-        return {INPUTS: targets.repeat(inputs.shape[1], 0), TARGETS: inputs.mean(1)}
+        return {INPUTS: targets, TARGETS: inputs.mean(1)}
     return {INPUTS: targets, TARGETS: inputs}
 
 
-def _get_column(tensors: Sequence[torch.Tensor], place: Place) -> Array:
-    """Return the values of a column, [n]; they are a view if the tensor is contiguous."""
-    part, position = place
+def _get_table(tensors: Sequence[torch.Tensor], part: int) -> Array:
+    """Return the inputs or the targets, [n, columns]; as a view if the tensor is contiguous."""
     values = tensors[part].detach().numpy()
     width = values.shape[-1] if part == INPUTS else math.prod(values.shape[1:])
-    return np.asarray(values.reshape(-1, width)[:, position])
+    return np.asarray(values.reshape(-1, width))
+
+
+def _get_column(tensors: Sequence[torch.Tensor], place: Place) -> Array:
+    part, position = place
+    return _get_table(tensors, part)[:, position]
 
 
 def _get_rows(samples: SampleSet) -> SampleSet:

@@ -12,7 +12,7 @@ from torch import nn
 
 from hierfl.datastats.wild_values import find_wild_samples
 from hierfl.errors import ConfigError
-from hierfl.learning.data.glitch_repair import restore_glitches
+from hierfl.learning.data.glitch_repair import has_repairs, restore_glitches
 from hierfl.learning.data.samples import Batch, SampleSet
 from hierfl.learning.inference.alarms import choose_threshold, count_needed_samples
 from hierfl.learning.inference.anomaly_scorer import AnomalyScorer
@@ -142,7 +142,7 @@ def calibrate_alarms(
     if not isinstance(task, Reconstruction):
         return AlarmCalibration()
     with enter_evaluation(task, model, "scores"):
-        if task.facts.columns and task.facts.shape:
+        if task.facts.shape and (task.facts.columns or any(map(has_repairs, trained))):
             # A median can break a relation between columns, so such a sample must be dropped too.
             parts = [restore_glitches(part) for part in (*trained, *held_out)]
             parts = _drop_wild_samples(parts, math.prod(task.facts.shape))

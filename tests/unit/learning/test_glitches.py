@@ -272,3 +272,26 @@ def test_other_features_learn_the_clean_table_too(tmp_path, data, keys, toleranc
     name = {"name": "a"} if data else {}
     predictions = load_model(tmp_path / "run", **name).predict(rows[:, :2])
     assert np.abs(predictions - rows[:, 2]).mean() < tolerance
+
+
+@pytest.mark.medium
+def test_medians_that_break_a_relation_of_arrays_do_not_raise_the_threshold(tmp_path):
+    def draw_readings(seed):
+        first, noise, other = np.random.default_rng(seed).normal(size=(3, 2000))
+        return np.c_[first, 2 * first + 0.05 * noise, other].astype(np.float32)
+
+    for seed, name in enumerate("abc"):
+        readings = draw_readings(seed)
+        readings[::60, 0] = 2**20
+        (tmp_path / name).mkdir()
+        np.savez(tmp_path / name / "log", x=readings)
+    keys = {"task": "reconstruction", "model": "autoencoder", "evaluate": {"false_alarms": 0.01}}
+    run(
+        make_topology(tmp_path, {"dataset": {"npz": {"target": None}}}, **keys),
+        out=tmp_path / "run",
+    )
+    model = load_model(tmp_path / "run", name="a")
+    readings = draw_readings(9)
+    assert model.scores(readings)["alarm"].mean() < 0.03
+    readings[:, 0] += 0.6
+    assert model.scores(readings)["alarm"].mean() > 0.95
