@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 
-from hierfl.datastats.glitches import ColumnBulk
+from hierfl.datastats.isolated_warnings import report_isolated_values
 from hierfl.datastats.name_matching import format_spelling_warning, group_similar_names
 from hierfl.datastats.wild_values import split_off_isolated_values
 from hierfl.numerics.buffers import Array
@@ -22,39 +20,6 @@ from hierfl.units import format_count
 
 _CALENDAR_PERIODS = ((7, 7), (12, 12), (24, 24), (28, 31), (60, 60), (96, 96), (365, 366))
 """The (min, max) periods of calendar counters such as weekdays, which may restart."""
-
-
-class _IsolatedValues(NamedTuple):
-    path: Path
-    column: str
-    values: Array
-    warning: str
-
-
-_HELD: ContextVar[list[_IsolatedValues] | None] = ContextVar("isolated values", default=None)
-
-
-@contextmanager
-def hold_isolated_values() -> Iterator[None]:
-    """Delay the warnings about isolated values, which may turn out to be glitches."""
-    held: list[_IsolatedValues] = []
-    token = _HELD.set(held)
-    try:
-        yield
-    finally:
-        _HELD.reset(token)
-        for found in held:
-            warn_once_per_folder(found.path, found.warning)
-
-
-def drop_isolated_values(column: str, bulk: ColumnBulk) -> None:
-    """Drop the held warnings about a column's glitches, since these have their own warning."""
-    if held := _HELD.get():
-        held[:] = [
-            found
-            for found in held
-            if found.column != column or not bulk.find_outside(found.values).all()
-        ]
 
 
 def _iter_numeric_columns(columns: TableColumns, rows: Array) -> Iterator[tuple[str, Array]]:
@@ -72,10 +37,7 @@ def warn_about_isolated_values(path: Path, name: str, column: Array) -> None:
             f"{name} has {listed}, and else {low:g} to {high:g}: if this is a missing value, "
             f"set {CSV_KEY}.missing_values: [{listed}]"
         )
-        if (held := _HELD.get()) is None:
-            warn_once_per_folder(path, warning)
-        else:
-            held.append(_IsolatedValues(path, name, isolated, warning))
+        report_isolated_values(name, isolated, partial(warn_once_per_folder, path, warning))
 
 
 def warn_about_suspicious_categories(

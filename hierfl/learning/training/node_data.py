@@ -26,6 +26,7 @@ from hierfl.datastats.facts import (
     make_conflict_error,
     merge_facts,
 )
+from hierfl.datastats.isolated_warnings import drop_isolated_values, hold_isolated_values
 from hierfl.datastats.name_matching import match_column_names
 from hierfl.datastats.node_comparison import describe_mismatched_nodes
 from hierfl.datastats.summed_facts import add_even_examples, merge_as_secure_sum
@@ -107,7 +108,6 @@ from hierfl.numerics.secret_noise import draw_secret
 from hierfl.process.held_warnings import hold_warnings
 from hierfl.runs.new_rows import load_sample_count, load_sample_hashes
 from hierfl.signatures import read_signature
-from hierfl.tables.data_warnings import drop_isolated_values, hold_isolated_values
 
 log = logging.getLogger(__name__)
 
