@@ -178,6 +178,11 @@ def load_data(partition_id: int, num_partitions: int, batch_size: int, held=10, 
     return [DataLoader(Pictures(), batch_size, sampler=sampler) for sampler in samplers]
 
 
+def load_file(partition_id: int, num_partitions: int, batch_size: int, root):
+    own = torch.load(root / "pictures.pt")[partition_id::num_partitions]
+    return DataLoader(own[10:], batch_size), DataLoader(own[:10], batch_size)
+
+
 def load_tensors(name):
     x, y = X["ab".index(name) :: 2], Y["ab".index(name) :: 2]
     return (x[10:], y[10:]), (x[:10], y[:10])
@@ -274,14 +279,17 @@ def test_a_function_that_divides_the_data_needs_own_data(write_topology):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_commands_take_such_a_run(write_topology, tmp_path):
-    write_topology(validation=0.3)
+    (tmp_path / "data").mkdir()
+    pictures = torch.randn(120, 1, 2, 2, generator=torch.Generator().manual_seed(1))
+    torch.save([{"img": x, "label": int(x.sum() > 0)} for x in pictures], "data/pictures.pt")
+    write_topology("torch_app:load_file", root="data", validation=0.3)
     for command in (
         "validate t.yaml",
         "run t.yaml --out run --set runtime=process --set adapt={}",
-        "evaluate run --data .",
-        "predict run . --out classes.csv",
+        "evaluate run --data data",
+        "predict run data --out classes.csv",
         "export run --out model.pt",
-        "adapt run --data . --out adapted",
+        "adapt run --data data --out adapted",
     ):
         done = run_command(*command.split(), cwd=tmp_path, timeout=400)
         assert done.returncode == 0, f"{command}\n{done.stderr}"

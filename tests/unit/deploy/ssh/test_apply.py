@@ -195,6 +195,7 @@ def test_the_command_that_is_shown_can_be_repeated(host: InventoryHost) -> None:
 @pytest.mark.slow
 def test_a_venv_without_pip_is_completed(host: InventoryHost, tmp_path: Path) -> None:
     """As one that was created before the package python3-venv was installed."""
+    host = host.model_copy(update={"user": "root"})  # the tests' Python may be in root's home
     venv = Path(host.paths.venv)
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
     put_program(tmp_path, "python3", f'exec "{sys.executable}" "$@"')
