@@ -19,7 +19,7 @@ from tests.truth.features import (
     make_plain_case,
     parse_choices,
 )
-from tests.truth.federation import train
+from tests.truth.federation import BASE_KEYS, train
 from tests.truth.problems import COLUMNS, Problem, make_other_notation
 
 pytestmark = [
@@ -83,7 +83,9 @@ CASES = [
 
 
 @pytest.mark.parametrize("case", CASES, ids=describe_case)
-def test_a_glitch_counts_as_the_median(case, tmp_path, launchers):
+def test_a_glitch_counts_as_the_median(case, tmp_path, launchers, monkeypatch):
+    if case["overlap"] == "on":  # after eight rounds, r2 varies by 0.07 also without glitches
+        monkeypatch.setitem(BASE_KEYS, "algorithm.rounds", 24)
     problem = ProblemWithGlitches(case, make_other_notation(case))
     trained = train(problem, tmp_path / "runs", launchers)
     properties.check_easy_problem_is_learnt(trained)
