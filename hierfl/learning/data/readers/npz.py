@@ -124,8 +124,8 @@ def _has_fractions(file: Path, name: str) -> bool:
         (array,) = _read_arrays(file, (name,))
     except DataError:  # such as names of classes; the run reports a real fault
         return False
-    first_rows = array[:_SAMPLED_ROWS]
-    return array.dtype.kind == "f" and bool((np.floor(first_rows) < first_rows).any())
+    first_rows = array[:_SAMPLED_ROWS].astype(np.float64)
+    return bool((np.floor(first_rows) < first_rows).any())
 
 
 def _needs_float64(inputs: FileArray) -> bool:
