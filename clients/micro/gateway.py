@@ -319,14 +319,16 @@ class BoardGateway:
         self._in_run = {name: threading.Lock() for name in gateway.devices}
         self._is_stopped = False
 
-    def start(self) -> None:
+    def start(self, loop: LinkLoop) -> None:
         """Listen, and start a thread for each board.
+
+        Args:
+            loop: the event loop of the links to the edge, which `stop` leaves open.
 
         Raises:
             LinkError: if the gateway's address cannot be bound.
         """
         self._listener.open()
-        loop = LinkLoop()
         for name in self._in_run:
             threading.Thread(target=self._serve_board, args=[name, loop], daemon=True).start()
 

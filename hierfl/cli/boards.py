@@ -145,12 +145,13 @@ def check_data_files(config: Config, boards: Sequence[str]) -> None:
 def run_gateway(config: Config, edge: str, state: Path) -> None:
     """Serve an edge's boards until this process is interrupted."""
     from hierfl.clients.micro.gateway import BoardGateway
+    from hierfl.link.loop import LinkLoop
     from hierfl.tls.policy import wait_for_valid_certificate
 
     with suppress(KeyboardInterrupt):
         wait_for_valid_certificate(config, edge)
         gateway = BoardGateway(config, edge, state, os.environ.get(RUN_SECRET_VARIABLE, ""))
-        gateway.start()
+        gateway.start(LinkLoop())  # a board's thread may use the loop until the process ends
         with suppress(KeyboardInterrupt):
             while True:
                 time.sleep(0.5)  # on Windows, Ctrl-C cannot interrupt a long wait

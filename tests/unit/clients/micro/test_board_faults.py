@@ -37,6 +37,7 @@ from hierfl.config import Config, Security, make_config
 from hierfl.config.addresses import split_address
 from hierfl.datastats.facts import Facts
 from hierfl.errors import DataError, PayloadError
+from hierfl.link.loop import LinkLoop
 from hierfl.numerics.signs import apply_sign_step, pack
 from hierfl.process.ports import PortReservations
 from hierfl.protocol.evaluation_sums import EvaluationSums
@@ -321,10 +322,11 @@ def test_a_board_with_tls_is_served_again_after_a_broken_pipe(tmp_path: Path, mo
             outcomes.append(str(error))
 
     monkeypatch.setattr(BoardSession, "run", serve)
-    with listen(tmp_path, security={"certs": str(tmp_path / "certs")}) as (config, listener):
+    security = {"certs": str(tmp_path / "certs")}
+    with listen(tmp_path, security=security) as (config, listener), LinkLoop() as loop:
         listener.close()
         gateway = BoardGateway(config, "shed", tmp_path / "state")
-        gateway.start()
+        gateway.start(loop)
         with start_client("hierfl_micro.train()") as board:
             try:
                 wait_until(lambda: len(outcomes) > 1)
