@@ -58,10 +58,11 @@ OURS = ("link", "tunnel", "leaf", "wire", "raw parent", "waiting")
 
 @pytest.fixture(autouse=True)
 def _no_thread_is_left() -> Iterator[None]:
-    """Check that a test's threads have ended."""
+    """Check that a test's own threads have ended; which tests ran before it varies by worker."""
+    earlier_threads = {*threading.enumerate()}
     yield
     due = time.monotonic() + LIMIT_S
-    for thread in threading.enumerate():
+    for thread in {*threading.enumerate()} - earlier_threads:
         if thread.name.startswith(OURS):
             thread.join(max(0.0, due - time.monotonic()))
             assert not thread.is_alive(), thread
