@@ -20,7 +20,9 @@ class Proxy(Wire):
     def _connect(self, near: socket.socket) -> socket.socket:
         head = b""
         while not head.endswith(b"\r\n\r\n"):
-            head += near.recv(1)
+            if not (byte := near.recv(1)):
+                raise ConnectionError("the client has left before the end of its request")
+            head += byte
         self.asked, *self.headers = head.decode().splitlines()
         near.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
         return super()._connect(near)
