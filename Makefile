@@ -60,8 +60,9 @@ QUICK := not (medium or slow or containers)
 SLOW := (medium or slow) and not (thorough or schedules or containers)
 # In their own order, the short unit tests come last, so that no long file runs alone at the end.
 BY_FILE := --dist loadfile --no-loadscope-reorder
-# Lists each test that has failed or was skipped, with the reason.
-REPORT := -rfEs
+# Lists each test that was skipped or has failed, with the reason. Failures come last, so that the
+# end of a log names them.
+REPORT := -rsfE
 # Goes on where it was interrupted; delete the file in build to begin anew.
 RESUMED_PYTEST = $(BIN)/python -m pytest -ra -p tests.support.suite.progress --progress=build/$@.passed
 
