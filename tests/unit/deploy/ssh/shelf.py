@@ -6,6 +6,7 @@ import getpass
 import hashlib
 import json
 import os
+import sys
 import time
 from pathlib import Path
 
@@ -52,6 +53,8 @@ esac
 """,
     "journalctl": 'cat "$PI/systemd/$2.log"',
     "id": "echo 0",
+    # The path may lead to pyenv's command, which takes ten times as long to start.
+    "python3": f'exec "{sys.executable}" "$@"',
 }
 SUDO = """
 case "$1" in
