@@ -26,7 +26,13 @@ from hierfl.findings import Finding
 from hierfl.learning.data.preprocessing import PreparedSamples
 from hierfl.learning.data.profiling import name_stored_inputs
 from hierfl.learning.data.readers.array_samples import ArrayFileSamples
-from hierfl.learning.data.samples import SampleSet, TableSamples, TensorSamples, WindowSamples
+from hierfl.learning.data.samples import (
+    SampleSet,
+    TableSamples,
+    TensorSamples,
+    WindowSamples,
+    list_tensors,
+)
 from hierfl.numerics.buffers import Array
 from hierfl.units import join_names
 
@@ -38,6 +44,12 @@ Place = tuple[int, int]
 
 MAX_SEARCHED_VALUES = 50_000_000
 """The search for glitches copies the arrays of files into memory, so larger ones are left out."""
+
+MAX_COMPARED_VALUES = 2_000_000
+"""About this many values are in memory at once while the intact samples are found."""
+
+MIN_INTACT_SAMPLES = 20
+"""Fewer intact samples say less about an alarm's threshold than all repaired ones do."""
 
 
 @dataclass(frozen=True)
@@ -142,30 +154,41 @@ def describe_glitches(*found: GlitchColumns) -> list[Finding]:
     return [Finding("glitches", problem, "If they are real, set data.glitches: kept")]
 
 
-def has_repairs(samples: SampleSet) -> bool:
-    """Return whether `GlitchColumns.repair` has made these samples, which may be prepared."""
+def find_intact_samples(samples: SampleSet) -> torch.Tensor:
+    """Return which samples, prepared or not, have no input that a repair has replaced, bool [n].
+
+    A median can break a relation between columns, so an alarm learns from these samples only. If
+    there are too few of them, as among long series, all samples count as intact.
+    """
     if isinstance(samples, PreparedSamples):
-        return has_repairs(samples.samples)
-    rows = _get_rows(samples)
-    if isinstance(rows, ArrayFileSamples):
-        return rows.repair_batch is not None
-    return isinstance(rows, TensorSamples) and rows.unrepaired is not None
+        return find_intact_samples(samples.samples)
+    is_intact = torch.ones(len(samples), dtype=torch.bool)
+    if not len(samples) or (unrepaired := _restore_glitches(samples)) is None:
+        return is_intact
+    batch_size = math.ceil(MAX_COMPARED_VALUES / _read_inputs(samples, slice(1)).numel())
+    for chosen in torch.arange(len(samples)).split(batch_size):
+        repaired, read = _read_inputs(samples, chosen), _read_inputs(unrepaired, chosen)
+        is_intact[chosen] = ((repaired == read) | read.isnan()).all(1)
+    if is_intact.sum() < min(MIN_INTACT_SAMPLES, len(samples) / 2):
+        return torch.ones_like(is_intact)
+    return is_intact
 
 
-def restore_glitches(samples: SampleSet) -> SampleSet:
-    """Return samples, prepared or not, with the values that `GlitchColumns.repair` has replaced."""
-    if isinstance(samples, PreparedSamples):
-        prepared = copy(samples)
-        prepared.samples = restore_glitches(samples.samples)
-        return prepared
+def _restore_glitches(samples: SampleSet) -> SampleSet | None:
+    """Return samples with the values that `GlitchColumns.repair` has replaced; None for none."""
     rows = _get_rows(samples)
-    if isinstance(rows, ArrayFileSamples):
+    if isinstance(rows, ArrayFileSamples) and rows.repair_batch is not None:
         rows = copy(rows)
         rows.repair_batch = None
         return rows
     if isinstance(rows, TensorSamples) and rows.unrepaired is not None:
         return _replace_rows(samples, rows.unrepaired)
-    return samples
+    return None
+
+
+def _read_inputs(samples: SampleSet, where: torch.Tensor | slice) -> torch.Tensor:
+    """Return the inputs of some samples, [k, values of a sample]."""
+    return list_tensors(samples.get_batch(where))[INPUTS].flatten(1)
 
 
 def _list_witnesses(

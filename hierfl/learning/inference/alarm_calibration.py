@@ -12,7 +12,7 @@ from torch import nn
 
 from hierfl.datastats.wild_values import find_wild_samples
 from hierfl.errors import ConfigError
-from hierfl.learning.data.glitch_repair import has_repairs, restore_glitches
+from hierfl.learning.data.glitch_repair import find_intact_samples
 from hierfl.learning.data.samples import Batch, SampleSet
 from hierfl.learning.inference.alarms import choose_threshold, count_needed_samples
 from hierfl.learning.inference.anomaly_scorer import AnomalyScorer
@@ -142,11 +142,10 @@ def calibrate_alarms(
     if not isinstance(task, Reconstruction):
         return AlarmCalibration()
     with enter_evaluation(task, model, "scores"):
-        if task.facts.shape and (task.facts.columns or any(map(has_repairs, trained))):
-            # A median can break a relation between columns, so such a sample must be dropped too.
-            parts = [restore_glitches(part) for part in (*trained, *held_out)]
+        parts = [_keep_samples(part, find_intact_samples(part)) for part in (*trained, *held_out)]
+        if task.facts.shape and task.facts.columns:
             parts = _drop_wild_samples(parts, math.prod(task.facts.shape))
-            trained, held_out = parts[: len(trained)], parts[len(trained) :]
+        trained, held_out = parts[: len(trained)], parts[len(trained) :]
         scorer = _fit_scorer(task, model, trained)
         calibrator = LogCalibrator(task, model, false_alarms)
         latest, past = (0, 0), None
@@ -212,10 +211,12 @@ def _drop_wild_samples(parts: Sequence[SampleSet], size: int) -> list[SampleSet]
             kept, chosen, torch.split(is_wild, [*map(len, chosen)]), strict=True
         ):
             mask[at] = ~wild
-    return [
-        part.take_subset(mask.nonzero()[:, 0]) if 0 < mask.sum() < len(mask) else part
-        for part, mask in zip(parts, kept, strict=True)
-    ]
+    return [*map(_keep_samples, parts, kept)]
+
+
+def _keep_samples(part: SampleSet, is_kept: torch.Tensor) -> SampleSet:
+    """Return the samples that a mask [n] chooses; all if it chooses none."""
+    return part.take_subset(is_kept.nonzero()[:, 0]) if 0 < is_kept.sum() < len(part) else part
 
 
 def _fit_scorer(task: Task, model: FlatModel, parts: Sequence[SampleSet]) -> AnomalyScorer | None:

@@ -147,6 +147,7 @@ class NodeData:
         function_shares: the results of `data.partition.function`, by its arguments. A second call
             would give other shares if the function draws from a generator of its module.
         is_of_device: at the cloud, whether the data have turned out to be those of a device.
+        glitches: what is repaired in `train`, but not in `data.train`.
     """
 
     task: Task
@@ -166,6 +167,7 @@ class NodeData:
         default_factory=dict, compare=False, repr=False
     )
     is_of_device: bool = False
+    glitches: GlitchColumns = field(default_factory=GlitchColumns)
 
     def count_samples_before_split(self) -> int:
         """Return the number of training samples with those that are held out or lie in a gap."""
@@ -713,7 +715,17 @@ def _build_node_data(config: Config, task: Task, node: Node, data: Data) -> Node
     train = repaired
     counts = count_samples_per_class(data, train, facts.labels) if config.loss.balance else ()
     facts = replace(facts, examples=len(train), counts=counts)
-    loaded = NodeData(task, train, test, facts, data, digest, sides=sides, held_out_groups=groups)
+    loaded = NodeData(
+        task,
+        train,
+        test,
+        facts,
+        data,
+        digest,
+        sides=sides,
+        held_out_groups=groups,
+        glitches=glitches,
+    )
     if config.repeat is None or config.repeat.when is None:
         return loaded
     return replace(loaded, sample_hashes=hash_timed_samples(config, source))

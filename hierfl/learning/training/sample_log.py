@@ -11,6 +11,7 @@ import torch
 
 from hierfl.config import Config
 from hierfl.datastats.facts import Facts
+from hierfl.learning.data.glitch_repair import find_intact_samples
 from hierfl.learning.data.preprocessing import InputStandardizer
 from hierfl.learning.data.samples import WindowSamples
 from hierfl.learning.splitting.row_layout import locate_rows
@@ -53,16 +54,17 @@ def find_latest(series: Array, share: float) -> Array:
 
 
 def read_sample_log(config: Config, data: NodeData, facts: Facts) -> SampleLog | None:
-    """Return a node's log; None unless the run raises alarms on tables."""
-    samples = data.data.train
+    """Return a node's log without its glitches; None unless the run raises alarms on tables."""
     if not (config.has_table_alarms and facts.shape and facts.columns):
         return None
+    samples = data.glitches.repair(data.data.train)
     if isinstance(samples, WindowSamples):
         order, series = np.arange(len(samples)), samples.find_series()
     else:
         order, layout, _ = locate_rows(data.data.origins, len(samples))
         series = layout.series
     is_kept = find_latest(series, MAX_LOG_VALUES / math.prod(facts.shape) / len(samples))
+    is_kept &= find_intact_samples(samples).numpy()[order]
     prepared = prepare_samples(config, data, samples, facts)
     batch = prepared.get_batch(torch.from_numpy(order[is_kept]))
     inputs = batch[0] if isinstance(batch, tuple | list) else batch

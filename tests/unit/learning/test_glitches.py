@@ -13,9 +13,14 @@ from sklearn.preprocessing import StandardScaler
 from hierfl import load_model, run
 from hierfl.config import make_config
 from hierfl.datastats.glitches import find_bulk
-from hierfl.learning.data.glitch_repair import restore_glitches
+from hierfl.learning.data.glitch_repair import find_intact_samples
 from hierfl.learning.training.node_data import load_all_node_data, load_node_data
-from tests.support.suite.expected_warnings import GLITCHES, UNUSUAL_PRIVATE_DATA, allow_warnings
+from tests.support.suite.expected_warnings import (
+    GLITCHES,
+    NO_BETTER_THAN_BASELINE,
+    UNUSUAL_PRIVATE_DATA,
+    allow_warnings,
+)
 
 pytestmark = allow_warnings(GLITCHES, UNUSUAL_PRIVATE_DATA)
 
@@ -200,7 +205,7 @@ def test_arrays_in_files_are_repaired(tmp_path, save, dtype, shape):
     assert node.facts.targets.deviation() == pytest.approx(clean.scale_[2:], rel=0.1)
     splits = (node.train, node.test)
     assert all(part.max() < 5000 for one in splits for part in one.get_batch(slice(None)))
-    assert max(restore_glitches(one).get_batch(slice(None))[0].max() for one in splits) == 2**30
+    assert sum((~find_intact_samples(one)).sum() for one in splits) == 1
 
 
 def test_the_split_and_the_alarms_know_the_values_in_the_file(tmp_path):
@@ -219,8 +224,10 @@ def test_the_split_and_the_alarms_know_the_values_in_the_file(tmp_path):
         (repaired.train.take_subset(some), kept.train.take_subset(some)),
     )
     for samples, expected in pairs:
-        inputs = restore_glitches(samples).get_batch(slice(None))[0]
-        assert inputs.equal(expected.get_batch(slice(None))[0])
+        inputs, read = samples.get_batch(slice(None))[0], expected.get_batch(slice(None))[0]
+        is_intact = find_intact_samples(samples)
+        assert is_intact.equal(read[:, 0] < 2**20) and not is_intact.all()
+        assert inputs[is_intact].equal(read[is_intact])
 
 
 @pytest.mark.parametrize(("task", "highest"), [("regression", 11), ("reconstruction", 2**20)])
@@ -295,3 +302,40 @@ def test_medians_that_break_a_relation_of_arrays_do_not_raise_the_threshold(tmp_
     assert model.scores(readings)["alarm"].mean() < 0.03
     readings[:, 0] += 0.6
     assert model.scores(readings)["alarm"].mean() > 0.95
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("suffix", "shape", "column", "share", "wandering"),
+    [
+        pytest.param("npz", (3000,), 0, 0.04, 0, id="many in vectors"),
+        pytest.param("npz", (3000,), 3, 0.015, 0, id="in a constant"),
+        pytest.param("npz", (600, 50), 0, 0.02, 0, id="in most series"),
+        pytest.param("npz", (200, 200), 0, 0.04, 0, id="in all series"),
+        pytest.param("csv", (3000,), 0, 0.04, 0, id="many in a table"),
+        pytest.param("csv", (3000,), 3, 0.015, 0, id="in a table's constant"),
+        pytest.param("csv", (3000,), 0, 0.04, 0.02, id="many in a wandering log"),
+    ],
+)
+@allow_warnings("the threshold is extrapolated", NO_BETTER_THAN_BASELINE)
+def test_glitches_never_silence_the_alarm(tmp_path, suffix, shape, column, share, wandering):
+    rng = np.random.default_rng(0)
+    first, noise, other = rng.normal(size=(3, shape[0] + 300, *shape[1:]))
+    other += wandering * np.arange(len(other)).reshape(-1, *[1] * len(shape[1:]))
+    readings = np.stack([first, 2 * first + 0.05 * noise, other, np.full_like(first, 5)], -1)
+    logged, later = np.split(readings.astype(np.float32), [shape[0]])
+    logged[..., column][rng.random(shape) < share] = 2**20
+    (tmp_path / "a").mkdir()
+    if suffix == "npz":
+        np.savez(tmp_path / "a/log", x=logged)
+    else:
+        np.savetxt(tmp_path / "a/log.csv", logged, "%.7g", ",", header="p,q,r,s", comments="")
+    keys = {"task": "reconstruction", "model": "autoencoder", "evaluate": {"false_alarms": 0.01}}
+    keys["edges"] = [{"name": "e", "devices": ["a"]}]
+    dataset = {"npz": {"target": None}} if suffix == "npz" else {"csv": {}}
+    run(make_topology(tmp_path, {"dataset": dataset}, **keys), out=tmp_path / "run")
+    model = load_model(tmp_path / "run", name="a")
+    later[-5:, ..., column] += 20
+    alarms = model.scores(later)["alarm"]
+    # A steady drift raises the false alarms also without glitches.
+    assert alarms[-5:].all() and alarms[:-5].mean() < (0.1 if wandering else 0.05)
