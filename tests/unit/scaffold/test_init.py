@@ -355,6 +355,22 @@ def test_arrays_whose_targets_have_fractions_get_a_regression(targets, task, mon
     assert topology_of("arrays", monkeypatch=monkeypatch)["task"] == task
 
 
+def test_fractions_count_in_any_row_of_any_file(monkeypatch) -> None:
+    Path("arrays").mkdir()
+    for name, last in (("1", 0), ("2", 0.5)):
+        inputs = np.random.default_rng(int(name)).random((1500, 5))
+        np.savez(f"arrays/{name}.npz", x=inputs, y=[0.0, 1] * 749 + [0, last])
+    assert topology_of("arrays", monkeypatch=monkeypatch)["task"] == "regression"
+
+
+def test_arrays_named_x_and_y_are_chosen_whatever_their_size(monkeypatch) -> None:
+    Path("arrays").mkdir()
+    inputs = np.random.default_rng(1).random((20, 1), np.float32)
+    np.savez("arrays/all.npz", x=inputs, y=np.arange(20, dtype="i1") % 2, t=np.arange(20) / 8)
+    made = topology_of("arrays", monkeypatch=monkeypatch)
+    assert (made["task"], made["data"]["dataset"]) == ("classification", {"npz": {}})
+
+
 @pytest.mark.parametrize("labelled", [True, False])
 def test_files_for_training_and_for_evaluation(
     labelled: bool, monkeypatch: pytest.MonkeyPatch

@@ -30,7 +30,7 @@ from hierfl.process.resources import read_available_memory
 from hierfl.tables.columns import encode_class_labels, exceeds_float32_precision
 
 _SAMPLED_ROWS = 1000
-"""About how many rows show whether the inputs need float64, or the targets have fractions."""
+"""About how many rows show whether inputs need float64, or are searched for fractions at once."""
 
 _MAX_UNCHECKED_BYTES = 1 << 24
 """The size in bytes up to which an array is unpacked without checking the available memory."""
@@ -73,14 +73,17 @@ class NpzReader(Reader):
     @classmethod
     @override
     def propose_settings(cls, found: FoundFiles) -> ReaderProposal:
-        """Propose the largest array of the first file as the inputs, the next one as the target.
+        """Propose the first file's arrays `x` and `y`, or else its largest array and the next one.
 
         Targets with fractions are no classes, so they get a regression.
         """
-        names = iter(list_array_names(found.files[0]))
-        inputs, target = next(names, "x"), next(names, None)
+        names = list_array_names(found.files[0])
+        proposed = iter(("x", "y") if {"x", "y"} <= {*names} else names)
+        inputs, target = next(proposed, "x"), next(proposed, None)
         patterns = found.make_patterns(recursive=found.has_subfolders)
-        is_regression = not found.task and target and _has_fractions(found.files[0], target)
+        is_regression = (
+            not found.task and target and any(_has_fractions(file, target) for file in found.files)
+        )
         return ReaderProposal(
             patterns | {"inputs": inputs, "target": target},
             task="regression" if is_regression else None,
@@ -119,13 +122,14 @@ def archive_error(file: Path) -> str:
 
 
 def _has_fractions(file: Path, name: str) -> bool:
-    """Return whether an array has a number that is not whole, judged by its first rows."""
+    """Return whether an array has a number that is not whole."""
     try:
         (array,) = _read_arrays(file, (name,))
     except DataError:  # such as names of classes; the run reports a real fault
         return False
-    first_rows = array[:_SAMPLED_ROWS].astype(np.float64)
-    return bool((np.floor(first_rows) < first_rows).any())
+    starts = range(0, len(array), _SAMPLED_ROWS) if array.dtype.kind == "f" else ()
+    blocks = (array[start : start + _SAMPLED_ROWS].astype(np.float64) for start in starts)
+    return any((np.floor(block) < block).any() for block in blocks)
 
 
 def _needs_float64(inputs: FileArray) -> bool:
