@@ -6,6 +6,7 @@ from itertools import product
 
 import numpy as np
 
+from hierfl.datastats.glitches import MAX_GLITCH_SHARE
 from hierfl.numerics.buffers import Array
 
 TAIL_SHARE = 0.02
@@ -31,6 +32,16 @@ def find_wild_samples(samples: Array) -> Array:
     is_far = (samples < low - margin) | (samples > high + margin)
     is_wild = is_far.reshape(len(samples), -1).any(1)
     return np.asarray(is_wild & (is_wild.mean() < 0.5) & (len(rows) >= MIN_DENSE_VALUES))
+
+
+def find_stretched_columns(rows: Array) -> Array:
+    """Return the columns of rows [n, f] whose deviation a few far values set, bool [f].
+
+    Such a column's deviation exceeds the range of its middle nine tenths; with normally distributed
+    values, it is a third of that range. A column that is nearly constant is not marked.
+    """
+    low, high = np.quantile(rows, [MAX_GLITCH_SHARE, 1 - MAX_GLITCH_SHARE], axis=0)
+    return np.asarray((high > low) & (rows.std(0) > high - low))
 
 
 def split_off_isolated_values(column: Array) -> tuple[Array, Array]:

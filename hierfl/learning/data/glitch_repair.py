@@ -23,16 +23,9 @@ from hierfl.datastats.glitches import MIN_GAP, ColumnBulk, find_bulk
 from hierfl.datastats.mismatches import name_numeric_inputs, name_numeric_targets
 from hierfl.datastats.profile import MAX_PROFILED_COLUMNS
 from hierfl.findings import Finding
-from hierfl.learning.data.preprocessing import PreparedSamples
 from hierfl.learning.data.profiling import name_stored_inputs
 from hierfl.learning.data.readers.array_samples import ArrayFileSamples
-from hierfl.learning.data.samples import (
-    SampleSet,
-    TableSamples,
-    TensorSamples,
-    WindowSamples,
-    list_tensors,
-)
+from hierfl.learning.data.samples import SampleSet, TableSamples, TensorSamples, WindowSamples
 from hierfl.numerics.buffers import Array
 from hierfl.units import join_names
 
@@ -44,12 +37,6 @@ Place = tuple[int, int]
 
 MAX_SEARCHED_VALUES = 50_000_000
 """The search for glitches copies the arrays of files into memory, so larger ones are left out."""
-
-MAX_COMPARED_VALUES = 2_000_000
-"""About this many values are in memory at once while the intact samples are found."""
-
-MIN_INTACT_SAMPLES = 20
-"""Fewer intact samples say less about an alarm's threshold than all repaired ones do."""
 
 
 @dataclass(frozen=True)
@@ -154,28 +141,8 @@ def describe_glitches(*found: GlitchColumns) -> list[Finding]:
     return [Finding("glitches", problem, "If they are real, set data.glitches: kept")]
 
 
-def find_intact_samples(samples: SampleSet) -> torch.Tensor:
-    """Return which samples, prepared or not, have no input that a repair has replaced, bool [n].
-
-    A median can break a relation between columns, so an alarm learns from these samples only. If
-    there are too few of them, as among long series, all samples count as intact.
-    """
-    if isinstance(samples, PreparedSamples):
-        return find_intact_samples(samples.samples)
-    is_intact = torch.ones(len(samples), dtype=torch.bool)
-    if not len(samples) or (unrepaired := _restore_glitches(samples)) is None:
-        return is_intact
-    batch_size = math.ceil(MAX_COMPARED_VALUES / _read_inputs(samples, slice(1)).numel())
-    for chosen in torch.arange(len(samples)).split(batch_size):
-        repaired, read = _read_inputs(samples, chosen), _read_inputs(unrepaired, chosen)
-        is_intact[chosen] = ((repaired == read) | read.isnan()).all(1)
-    if is_intact.sum() < min(MIN_INTACT_SAMPLES, len(samples) / 2):
-        return torch.ones_like(is_intact)
-    return is_intact
-
-
-def _restore_glitches(samples: SampleSet) -> SampleSet | None:
-    """Return samples with the values that `GlitchColumns.repair` has replaced; None for none."""
+def restore_glitches(samples: SampleSet) -> SampleSet:
+    """Return samples as they were before `GlitchColumns.repair`; without a repair, the argument."""
     rows = _get_rows(samples)
     if isinstance(rows, ArrayFileSamples) and rows.repair_batch is not None:
         rows = copy(rows)
@@ -183,12 +150,7 @@ def _restore_glitches(samples: SampleSet) -> SampleSet | None:
         return rows
     if isinstance(rows, TensorSamples) and rows.unrepaired is not None:
         return _replace_rows(samples, rows.unrepaired)
-    return None
-
-
-def _read_inputs(samples: SampleSet, where: torch.Tensor | slice) -> torch.Tensor:
-    """Return the inputs of some samples, [k, values of a sample]."""
-    return list_tensors(samples.get_batch(where))[INPUTS].flatten(1)
+    return samples
 
 
 def _list_witnesses(

@@ -5,14 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import compress
 
 import numpy as np
 import torch
 from torch import nn
 
-from hierfl.datastats.wild_values import find_wild_samples
+from hierfl.datastats.wild_values import find_stretched_columns, find_wild_samples
 from hierfl.errors import ConfigError
-from hierfl.learning.data.glitch_repair import find_intact_samples
+from hierfl.learning.data.intact_rows import use_intact_rows
 from hierfl.learning.data.samples import Batch, SampleSet
 from hierfl.learning.inference.alarms import choose_threshold, count_needed_samples
 from hierfl.learning.inference.anomaly_scorer import AnomalyScorer
@@ -57,7 +58,7 @@ class AlarmCalibration:
     Attributes:
         threshold: the `mse` above which a sample raises the alarm; None if unknown.
         scorer: computes `mse`; None: the task does.
-        warning: why the share of false alarms may differ from the chosen one; "" for no reason.
+        warning: why the alarm may miss faults or its share of false alarms; "" for no reason.
         latest: the result of `LogCalibrator.try_on_latest`; it is not stored.
     """
 
@@ -142,11 +143,14 @@ def calibrate_alarms(
     if not isinstance(task, Reconstruction):
         return AlarmCalibration()
     with enter_evaluation(task, model, "scores"):
-        parts = [_keep_samples(part, find_intact_samples(part)) for part in (*trained, *held_out)]
-        if task.facts.shape and task.facts.columns:
-            parts = _drop_wild_samples(parts, math.prod(task.facts.shape))
-        trained, held_out = parts[: len(trained)], parts[len(trained) :]
-        scorer = _fit_scorer(task, model, trained)
+        intact = _drop_glitches(trained)
+        has_glitches = intact != [*trained]
+        trained, held_out = intact or trained, _drop_glitches(held_out)
+        # A sensor with glitches has them in the test files too, which are not repaired.
+        if task.facts.shape and (task.facts.columns or has_glitches):
+            parts = _drop_wild_samples([*trained, *held_out], math.prod(task.facts.shape))
+            trained, held_out = parts[: len(trained)], parts[len(trained) :]
+        scorer, far_warning = _fit_scorer(task, model, trained)
         calibrator = LogCalibrator(task, model, false_alarms)
         latest, past = (0, 0), None
         if scorer and log and len(log.series) >= MIN_LOG_SAMPLES:
@@ -173,7 +177,8 @@ def calibrate_alarms(
             f"{needed:,} held-out samples, and there were {len(scores):,}. Record for longer, or "
             "raise data.validation"
         )
-    warning = ". Also, ".join(filter(None, [_describe_drift(*latest, false_alarms), warning]))
+    warnings = [far_warning, _describe_drift(*latest, false_alarms), warning]
+    warning = ". Also, ".join(filter(None, warnings))
     return AlarmCalibration(choose_threshold(scores, false_alarms), scorer, warning, latest)
 
 
@@ -188,6 +193,15 @@ def _describe_drift(alarms: int, count: int, false_alarms: float) -> str:
         "Record until all normal conditions have "
         "recurred, or leave drifting columns out of data.dataset.csv.features"
     )
+
+
+def _drop_glitches(parts: Sequence[SampleSet]) -> list[SampleSet]:
+    """Return the usable samples of each part that has any; see `use_intact_rows`."""
+    return [
+        _keep_samples(samples, is_usable)
+        for samples, is_usable in map(use_intact_rows, parts)
+        if is_usable.any()
+    ]
 
 
 def _drop_wild_samples(parts: Sequence[SampleSet], size: int) -> list[SampleSet]:
@@ -219,21 +233,39 @@ def _keep_samples(part: SampleSet, is_kept: torch.Tensor) -> SampleSet:
     return part.take_subset(is_kept.nonzero()[:, 0]) if 0 < is_kept.sum() < len(part) else part
 
 
-def _fit_scorer(task: Task, model: FlatModel, parts: Sequence[SampleSet]) -> AnomalyScorer | None:
+def _fit_scorer(
+    task: Task, model: FlatModel, parts: Sequence[SampleSet]
+) -> tuple[AnomalyScorer | None, str]:
+    """Return the scorer if the task can have one, and a warning about far values or else ""."""
     shape = task.facts.shape or ()
     if type(task).scores is not Reconstruction.scores or len(shape) not in (1, 2):
-        return None
+        return None, ""
     batches = [
         *_draw_batches(task, parts, max(MIN_FITTED_SAMPLES, MAX_FITTED_VALUES // math.prod(shape)))
     ]
     rows = torch.cat([batch[0] if isinstance(batch, tuple | list) else batch for batch in batches])
     errors = _compute_errors(task.scores, model, iter(batches))
     if not len(errors) or not rows.isfinite().all():
-        return None
+        return None, ""
     rows = rows.reshape(-1, shape[-1])
     if task.facts.columns:  # a few wild rows can be in most windows
         rows = rows[~find_wild_samples(rows.numpy())]
-    return AnomalyScorer.fit(rows, float(errors.mean()))
+    warning = _describe_far_values(rows.numpy(), task.facts.columns)
+    return AnomalyScorer.fit(rows, float(errors.mean())), warning
+
+
+def _describe_far_values(rows: Array, columns: Sequence[str]) -> str:
+    """Return a warning if far values, too many to be dropped, blunt the score of a table's rows."""
+    if len(columns) != rows.shape[1] or len(rows) < MIN_FITTED_SAMPLES:
+        return ""
+    names = [*compress(columns, find_stretched_columns(rows))]
+    if not names:
+        return ""
+    return (
+        f"some values of {join_names(names)} are far from the others, but so frequent that they "
+        "count as normal, so the alarm misses smaller faults. If they are no real readings, list "
+        "them in data.dataset.csv.missing_values, or delete their rows"
+    )
 
 
 def _draw_batches(task: Task, parts: Sequence[SampleSet], limit: int) -> Iterator[Batch]:

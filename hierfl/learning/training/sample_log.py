@@ -11,7 +11,7 @@ import torch
 
 from hierfl.config import Config
 from hierfl.datastats.facts import Facts
-from hierfl.learning.data.glitch_repair import find_intact_samples
+from hierfl.learning.data.intact_rows import use_intact_rows
 from hierfl.learning.data.preprocessing import InputStandardizer
 from hierfl.learning.data.samples import WindowSamples
 from hierfl.learning.splitting.row_layout import locate_rows
@@ -63,8 +63,12 @@ def read_sample_log(config: Config, data: NodeData, facts: Facts) -> SampleLog |
     else:
         order, layout, _ = locate_rows(data.data.origins, len(samples))
         series = layout.series
-    is_kept = find_latest(series, MAX_LOG_VALUES / math.prod(facts.shape) / len(samples))
-    is_kept &= find_intact_samples(samples).numpy()[order]
+    samples, is_usable = use_intact_rows(samples)
+    if not is_usable.any():
+        return None
+    is_kept = is_usable.numpy()[order]
+    order, series = order[is_kept], series[is_kept]
+    is_kept = find_latest(series, MAX_LOG_VALUES / math.prod(facts.shape) / len(order))
     prepared = prepare_samples(config, data, samples, facts)
     batch = prepared.get_batch(torch.from_numpy(order[is_kept]))
     inputs = batch[0] if isinstance(batch, tuple | list) else batch

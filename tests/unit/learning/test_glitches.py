@@ -13,11 +13,13 @@ from sklearn.preprocessing import StandardScaler
 from hierfl import load_model, run
 from hierfl.config import make_config
 from hierfl.datastats.glitches import find_bulk
-from hierfl.learning.data.glitch_repair import find_intact_samples
+from hierfl.learning.data.glitch_repair import restore_glitches
+from hierfl.learning.training import sample_log
 from hierfl.learning.training.node_data import load_all_node_data, load_node_data
 from tests.support.suite.expected_warnings import (
     GLITCHES,
     NO_BETTER_THAN_BASELINE,
+    NO_TIME_COLUMN,
     UNUSUAL_PRIVATE_DATA,
     allow_warnings,
 )
@@ -205,7 +207,7 @@ def test_arrays_in_files_are_repaired(tmp_path, save, dtype, shape):
     assert node.facts.targets.deviation() == pytest.approx(clean.scale_[2:], rel=0.1)
     splits = (node.train, node.test)
     assert all(part.max() < 5000 for one in splits for part in one.get_batch(slice(None)))
-    assert sum((~find_intact_samples(one)).sum() for one in splits) == 1
+    assert max(restore_glitches(one).get_batch(slice(None))[0].max() for one in splits) == 2**30
 
 
 def test_the_split_and_the_alarms_know_the_values_in_the_file(tmp_path):
@@ -224,10 +226,8 @@ def test_the_split_and_the_alarms_know_the_values_in_the_file(tmp_path):
         (repaired.train.take_subset(some), kept.train.take_subset(some)),
     )
     for samples, expected in pairs:
-        inputs, read = samples.get_batch(slice(None))[0], expected.get_batch(slice(None))[0]
-        is_intact = find_intact_samples(samples)
-        assert is_intact.equal(read[:, 0] < 2**20) and not is_intact.all()
-        assert inputs[is_intact].equal(read[is_intact])
+        inputs = restore_glitches(samples).get_batch(slice(None))[0]
+        assert inputs.equal(expected.get_batch(slice(None))[0])
 
 
 @pytest.mark.parametrize(("task", "highest"), [("regression", 11), ("reconstruction", 2**20)])
@@ -283,12 +283,12 @@ def test_other_features_learn_the_clean_table_too(tmp_path, data, keys, toleranc
 
 @pytest.mark.medium
 def test_medians_that_break_a_relation_of_arrays_do_not_raise_the_threshold(tmp_path):
-    def draw_readings(seed):
+    def draw_vectors(seed):
         first, noise, other = np.random.default_rng(seed).normal(size=(3, 2000))
         return np.c_[first, 2 * first + 0.05 * noise, other].astype(np.float32)
 
     for seed, name in enumerate("abc"):
-        readings = draw_readings(seed)
+        readings = draw_vectors(seed)
         readings[::60, 0] = 2**20
         (tmp_path / name).mkdir()
         np.savez(tmp_path / name / "log", x=readings)
@@ -298,44 +298,104 @@ def test_medians_that_break_a_relation_of_arrays_do_not_raise_the_threshold(tmp_
         out=tmp_path / "run",
     )
     model = load_model(tmp_path / "run", name="a")
-    readings = draw_readings(9)
+    readings = draw_vectors(9)
     assert model.scores(readings)["alarm"].mean() < 0.03
     readings[:, 0] += 0.6
     assert model.scores(readings)["alarm"].mean() > 0.95
 
 
-@pytest.mark.medium
+def draw_readings(shape, drift=0):
+    """Return float32 [*shape, 4]: two related readings, one that may drift, and a constant."""
+    first, noise, other = np.random.default_rng(0).normal(size=(3, *shape))
+    other += drift * np.arange(shape[-1])
+    columns = [first, 2 * first + 0.05 * noise, other, np.full(shape, 5)]
+    return np.stack(columns, -1).astype(np.float32)
+
+
+def add_glitches(readings, share, column=0, value=2**20):
+    readings[..., column][np.random.default_rng(1).random(readings.shape[:-1]) < share] = value
+
+
+def train_alarm(folder, reader, readings, test=None, **data):
+    (folder / "a").mkdir()
+    if reader == "csv":
+        np.savetxt(folder / "a/log.csv", readings, "%.7g", ",", header="p,q,r,s", comments="")
+        data["dataset"] = {"csv": {}}
+    else:
+        np.savez(folder / "a/log", x=readings)
+        data["dataset"] = {"npz": {"target": None, "files": "log.npz"}}
+    if test is not None:
+        np.savez(folder / "a/test", x=test)
+        data["dataset"]["npz"]["test"] = "test.npz"
+    keys = {"task": "reconstruction", "model": "autoencoder", "evaluate": {"false_alarms": 0.01}}
+    keys |= {"edges": [{"name": "e", "devices": ["a"]}], "algorithm": {"rounds": 3}}
+    run(make_topology(folder, data, **keys), out=folder / "run")
+    return load_model(folder / "run", name="a")
+
+
+def check_alarm(model, readings, column=0, fault=0.6, false_alarms=0.05):
+    """The last five samples get a fault, by default one that shows only in the relation."""
+    readings = readings.copy()
+    readings[-5:, ..., column] += fault
+    alarms = model.scores(readings)["alarm"]
+    assert alarms[-5:].all() and alarms[:-5].mean() < false_alarms
+
+
+ALLOW_WARNINGS_OF_ALARMS = allow_warnings(
+    "the threshold is extrapolated", NO_BETTER_THAN_BASELINE, NO_TIME_COLUMN
+)
+
+
+@pytest.mark.some(2)
 @pytest.mark.parametrize(
-    ("suffix", "shape", "column", "share", "wandering"),
+    ("reader", "shape", "column", "share"),
     [
-        pytest.param("npz", (3000,), 0, 0.04, 0, id="many in vectors"),
-        pytest.param("npz", (3000,), 3, 0.015, 0, id="in a constant"),
-        pytest.param("npz", (600, 50), 0, 0.02, 0, id="in most series"),
-        pytest.param("npz", (200, 200), 0, 0.04, 0, id="in all series"),
-        pytest.param("csv", (3000,), 0, 0.04, 0, id="many in a table"),
-        pytest.param("csv", (3000,), 3, 0.015, 0, id="in a table's constant"),
-        pytest.param("csv", (3000,), 0, 0.04, 0.02, id="many in a wandering log"),
+        pytest.param("npz", (3000,), 0, 0.04, id="many in vectors"),
+        pytest.param("npz", (3000,), 3, 0.015, id="in a constant"),
+        pytest.param("npz", (600, 50), 0, 0.03, id="in most series"),
+        pytest.param("npz", (500, 200), 0, 0.04, id="in all series"),
+        pytest.param("csv", (3000,), 0, 0.04, id="many in a table"),
+        pytest.param("csv", (3000,), 3, 0.015, id="in a table's constant"),
     ],
 )
-@allow_warnings("the threshold is extrapolated", NO_BETTER_THAN_BASELINE)
-def test_glitches_never_silence_the_alarm(tmp_path, suffix, shape, column, share, wandering):
-    rng = np.random.default_rng(0)
-    first, noise, other = rng.normal(size=(3, shape[0] + 300, *shape[1:]))
-    other += wandering * np.arange(len(other)).reshape(-1, *[1] * len(shape[1:]))
-    readings = np.stack([first, 2 * first + 0.05 * noise, other, np.full_like(first, 5)], -1)
-    logged, later = np.split(readings.astype(np.float32), [shape[0]])
-    logged[..., column][rng.random(shape) < share] = 2**20
-    (tmp_path / "a").mkdir()
-    if suffix == "npz":
-        np.savez(tmp_path / "a/log", x=logged)
-    else:
-        np.savetxt(tmp_path / "a/log.csv", logged, "%.7g", ",", header="p,q,r,s", comments="")
-    keys = {"task": "reconstruction", "model": "autoencoder", "evaluate": {"false_alarms": 0.01}}
-    keys["edges"] = [{"name": "e", "devices": ["a"]}]
-    dataset = {"npz": {"target": None}} if suffix == "npz" else {"csv": {}}
-    run(make_topology(tmp_path, {"dataset": dataset}, **keys), out=tmp_path / "run")
-    model = load_model(tmp_path / "run", name="a")
-    later[-5:, ..., column] += 20
-    alarms = model.scores(later)["alarm"]
+@ALLOW_WARNINGS_OF_ALARMS
+def test_glitches_do_not_silence_the_alarm(tmp_path, reader, shape, column, share):
+    logged, later = np.split(draw_readings((shape[0] + 300, *shape[1:])), [shape[0]])
+    add_glitches(logged, share, column)
+    check_alarm(train_alarm(tmp_path, reader, logged), later, column, 20 if column else 0.6)
+
+
+@pytest.mark.medium
+@ALLOW_WARNINGS_OF_ALARMS
+def test_glitches_do_not_silence_the_alarm_of_a_drifting_log(tmp_path):
+    logged, later = np.split(draw_readings((3300,), drift=0.02), [3000])
+    add_glitches(logged, 0.04)
     # A steady drift raises the false alarms also without glitches.
-    assert alarms[-5:].all() and alarms[:-5].mean() < (0.1 if wandering else 0.05)
+    check_alarm(train_alarm(tmp_path, "csv", logged), later, fault=20, false_alarms=0.1)
+
+
+@pytest.mark.medium
+@ALLOW_WARNINGS_OF_ALARMS
+def test_glitches_in_the_test_file_too_do_not_silence_the_alarm(tmp_path):
+    readings, later = np.split(draw_readings((4300,)), [4000])
+    add_glitches(readings, 0.012)
+    check_alarm(train_alarm(tmp_path, "npz", *np.split(readings, [3000]), validation=0), later)
+
+
+@pytest.mark.medium
+@ALLOW_WARNINGS_OF_ALARMS
+def test_a_sensor_may_break_at_the_end_of_a_log_with_windows(tmp_path, monkeypatch):
+    monkeypatch.setattr(sample_log, "MAX_LOG_VALUES", 100 * 20 * 4)  # fewer windows than are broken
+    logged, later = np.split(draw_readings((9000,)), [3000])
+    logged[-120:, 0] = 2**20
+    check_alarm(train_alarm(tmp_path, "csv", logged, window=20), later.reshape(-1, 20, 4))
+
+
+@pytest.mark.medium
+@ALLOW_WARNINGS_OF_ALARMS
+@pytest.mark.parametrize(("share", "is_named"), [(0.012, False), (0.03, True)])
+def test_an_alarm_names_a_column_whose_far_values_are_normal(tmp_path, caplog, share, is_named):
+    readings = draw_readings((3000,))
+    add_glitches(readings, share, column=2, value=85)
+    train_alarm(tmp_path, "csv", readings).scores(readings)
+    assert ("values of r are far from the others, but so frequent" in caplog.text) == is_named
