@@ -71,7 +71,7 @@ class _IntactRowSamples(SampleSet):
         size = math.ceil(MAX_COMPARED_VALUES / _read_inputs(self._repaired, slice(1)).numel())
         shares = [
             self._find_intact_rows(_read_inputs(self._repaired, chosen), chosen).float().mean(1)
-            for chosen in torch.arange(len(self)).split(size)
+            for chosen in torch.split(torch.arange(len(self)), size)
         ]
         return torch.cat(shares) >= 0.5
 
