@@ -143,11 +143,11 @@ def calibrate_alarms(
     if not isinstance(task, Reconstruction):
         return AlarmCalibration()
     with enter_evaluation(task, model, "scores"):
-        intact = _drop_glitches(trained)
-        has_glitches = intact != [*trained]
-        trained, held_out = intact or trained, _drop_glitches(held_out)
+        intact, intact_held_out = _drop_glitches(trained), _drop_glitches(held_out)
         # A sensor with glitches has them in the test files too, which are not repaired.
-        if task.facts.shape and (task.facts.columns or has_glitches):
+        hides_glitches = held_out and intact_held_out == [*held_out] and intact != [*trained]
+        trained, held_out = intact or trained, intact_held_out
+        if task.facts.shape and (task.facts.columns or hides_glitches):
             parts = _drop_wild_samples([*trained, *held_out], math.prod(task.facts.shape))
             trained, held_out = parts[: len(trained)], parts[len(trained) :]
         scorer, far_warning = _fit_scorer(task, model, trained)

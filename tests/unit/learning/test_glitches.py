@@ -384,6 +384,16 @@ def test_glitches_in_the_test_file_too_do_not_silence_the_alarm(tmp_path):
 
 @pytest.mark.medium
 @ALLOW_WARNINGS_OF_ALARMS
+def test_glitches_in_arrays_leave_the_long_tail_of_another_column_normal(tmp_path):
+    readings = draw_readings((7000, 50))
+    readings[..., 2] = np.exp(readings[..., 2])
+    logged, later = np.split(readings, [3000])
+    add_glitches(logged, 0.001)
+    check_alarm(train_alarm(tmp_path, "npz", logged), later, fault=20, false_alarms=0.015)
+
+
+@pytest.mark.medium
+@ALLOW_WARNINGS_OF_ALARMS
 def test_a_sensor_may_break_at_the_end_of_a_log_with_windows(tmp_path, monkeypatch):
     monkeypatch.setattr(sample_log, "MAX_LOG_VALUES", 100 * 20 * 4)  # fewer windows than are broken
     logged, later = np.split(draw_readings((9000,)), [3000])
