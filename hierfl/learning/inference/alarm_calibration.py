@@ -58,7 +58,7 @@ class AlarmCalibration:
     Attributes:
         threshold: the `mse` above which a sample raises the alarm; None if unknown.
         scorer: computes `mse`; None: the task does.
-        warning: why the alarm may miss faults or its share of false alarms; "" for no reason.
+        warning: why the alarm may miss faults, or raise too many false alarms; "" for no reason.
         latest: the result of `LogCalibrator.try_on_latest`; it is not stored.
     """
 
